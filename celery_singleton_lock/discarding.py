@@ -24,7 +24,7 @@ from .escaping import escape
 from .internals import request_context
 from .locking.keys import covers, name_and_digest
 from .locking.stores.base import Place
-from .messages.headers import read_reserved_key
+from .messages.headers import read_reserved_keys
 from .worker.backlog import open_broker
 from .worker.backlog.survey import count_backlogs
 from .worker.brokers.access import default_queues
@@ -209,7 +209,7 @@ class Discard:
             raise StoreError(escape(f"Could not store the result of a call: {error}")) from error
         options = getattr(task, "_singleton_options", None)
         at_least_for = options.lock_min_hold_from_start if options else 0.0
-        if reserved := read_reserved_key(message.headers):
+        for reserved in read_reserved_keys(message.headers):
             self._locks.cancel(reserved, request.id, at_least_for)
         self._locks.cancel(call.backlog.key, request.id, at_least_for, Place(call.waiting.place))
 

@@ -41,6 +41,8 @@ class Holder:
             that has been sent. ``"kept"``: the lock stays locked after a run, for a retry, the
             newest call or a minimum hold time. ``"paused"``: ``worker`` says who paused it and why.
             In a conflict, it can also be ``"rate_limited"``: ``worker`` then names the rate.
+            With ``lock_duplicate_window``, ``"succeeded"`` is for the run that has done a
+            duplicate's work.
         ttl_left: Seconds until the lock expires if it is not renewed. Only set with ``state``.
     """
 
@@ -58,6 +60,8 @@ class Holder:
             text = f"a pause by {self.worker}, since {since}"
         elif self.state == "rate_limited":
             text = f"its rate limit ({self.worker}); next start in {self.ttl_left or 0:.1f} s"
+        elif self.state == "succeeded":  # its worker is unknown if that has crashed
+            text = f"task {self.task_id}, which started at {since}"
         elif self.state == "reserved":  # then `worker` is the host that has published the run
             text = f"task {self.task_id}, published by {self.worker}, since {since}"
         else:
@@ -72,6 +76,7 @@ class Holder:
             "reserved": "reserved for",
             "kept": "still locked after the end of",
             "rate_limited": "at",
+            "succeeded": "succeeded as",
         }
         return f"{links.get(self.state or '', 'held by')} {self}"
 

@@ -79,6 +79,8 @@ class TaskState:
 
     #: The warnings that were logged, because each is logged only once.
     warned: set[str] = field(default_factory=set)
+    #: Whether another base class holds its calls back, so that none can be deduplicated.
+    publishes_later: bool = False
     #: The last wait that timed out. Similar calls then do not wait.
     timed_out_wait: TimedOutWait = field(default_factory=TimedOutWait)
 

@@ -18,7 +18,7 @@ from celery.signals import task_postrun
 
 from .app.context import current_lease
 from .body.back_off import LONGEST_BACK_OFF, RetryAfter, back_off
-from .body.retry import keeping_for_retry, retry_call
+from .body.retry import keeping_for_retry, passing_on, retry_call
 from .body.run import Run
 from .body.start import RunHooks, start
 from .body.started import store_started
@@ -33,7 +33,7 @@ from .callers.results import (
 from .errors import ConfigurationError, Holder, LockHeldError
 from .locking.lease import Lease
 from .manual_lock import Lock
-from .messages.headers import HEADER, next_headers
+from .messages.headers import next_headers
 from .options.lock_options import LockOptions, is_enabled
 from .options.policies import OnConflict
 from .publishing.calls import arguments_as_sent, check_arguments, check_options, make_call
@@ -77,11 +77,15 @@ class SingletonTask(Task):
     #: ``lock_scope="one_queued_one_running"``.
     on_conflict: ClassVar[OnConflict | None] = None
     #: What the lock covers. ``"one_running"``: one instance runs at a time.
-    #: ``"one_queued_one_running"``: one instance runs, and one more can be queued.
-    #: ``"one_in_total"``: one instance is queued or running. With the last two, :meth:`apply_async`
-    #: does not send duplicates. ``"workflow"``: the task holds its lock until everything that it
-    #: sends, such as a chain or a chord, has finished. Default: ``"one_running"``.
+    #: ``"one_queued_one_running"``: likewise, and :meth:`apply_async` does not send a call that
+    #: equals a queued one. ``"one_in_total"``: nor one that equals the running one. ``"workflow"``:
+    #: the task holds its lock until everything that it sends, such as a chain or a chord, has
+    #: finished. Default: ``"one_running"``.
     lock_scope: ClassVar[str | None] = None
+    #: Once a call has succeeded, an equal call does not run if the two were due less than this many
+    #: seconds apart. It is skipped, or fails with ``on_conflict="fail"``. After a failure, an equal
+    #: call does run. Default: no window.
+    lock_duplicate_window: ClassVar[float | timedelta | str | None] = None
     #: How many tasks may hold the same lock at once. If tasks with different limits share a lock,
     #: the smallest limit among them applies. Use ``math.inf`` to be limited only by ``lock_rate``.
     #: A callable receives the task's arguments and returns the limit. Default: 1.
@@ -314,11 +318,11 @@ class SingletonTask(Task):
         headers = options.get("headers")  # if given, they replace those of the request
         headers = self.request.headers if headers is None else headers
         call = retry_call(run, args, kwargs, headers)
+        inheriting = passing_on(run, call)
         if options.get("task_id") not in (None, self.request.id):
             call = None  # the store keeps a lock for this run's task id, and for no new one
         keeping = keeping_for_retry(run, call, headers, eta, countdown) if call else nullcontext()
-        inherited = {name: value for name, value in run.headers.items() if name != HEADER}
-        with run.with_headers(inherited), keeping:
+        with inheriting, keeping:
             if options.get("headers") is not None:
                 ours = next_headers(self.request.headers or {})
                 options["headers"] = {**ours, **options["headers"]}
@@ -331,6 +335,7 @@ class SingletonTask(Task):
         run = Run.of(self)
         for feature in run.options.hooks(RunHooks) if run.is_started else ():
             feature.before_replace(run, sig)
+        run.window = None  # its work is the replacement's now, so it records no success
         try:
             return super().replace(sig)
         except Ignore:  # how Celery ends a run whose replacement it has published

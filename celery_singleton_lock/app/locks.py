@@ -21,6 +21,7 @@ from ..locking.polling import Poller
 from ..locking.renewal import LeaseRenewer
 from ..locking.store_lease import StoreLease
 from ..locking.stores.base import Claim, LockStore, Place, limit_in
+from ..locking.stores.calls import KnowsCalls
 from ..locking.stores.refusals import Refusals
 from ..locking.stores.rehearsal import rehearse
 from ..locking.stores.terms import UNLIMITED
@@ -148,6 +149,12 @@ class AppLocks:
                         f"True, and {self.store} does not have that. Set singleton_store_url to a "
                         "Redis URL"
                     )
+        if options.lock_duplicate_window and not isinstance(self.store, KnowsCalls):
+            raise ConfigurationError(
+                f"{options.task_name} has lock_duplicate_window, but the lock store {self.store} "
+                "cannot record successes. Remove that option, or set singleton_store_url to a "
+                "Redis URL"
+            )
         if options.terms.seats and not self.store.knows_limits:
             limit = "a callable" if callable(options.lock_limit) else options.lock_limit
             raise ConfigurationError(
@@ -261,9 +268,11 @@ class AppLocks:
 def _key_kinds(options: LockOptions) -> list[str]:
     """The kinds of keys that a task needs beside its locks. Any task can be paused: "first"."""
     queued = ["queued"] if options.lock_scope == "one_queued_one_running" else []
+    succeeded = ["succeeded"] if options.lock_duplicate_window else []
     return [
         "first",
         *queued,
+        *succeeded,
         *(kind for feature in options.hooks(Feature) for kind in feature.key_kinds),
     ]
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from ..escaping import get_logger
-from ..locking.keys import queued_key
+from ..locking.keys import lock_of_call, queued_key
 from ..messages.headers import read_callers_key, read_reserved_key
-from .paused import pause_prefix
 from .run import Run
 
 logger = get_logger(__name__)
@@ -26,7 +25,7 @@ def warn_of_doubtful_key(run: Run) -> None:
         )
     reserved = read_reserved_key(run.headers) or run.key
     sent = read_callers_key(run.headers, options.lock_name, values) or run.named_key
-    is_own = reserved in (run.key, queued_key(run.key)) or reserved.startswith(pause_prefix(run))
+    is_own = reserved in (run.key, queued_key(run.key)) or lock_of_call(reserved) == run.key
     if not (is_own and run.named_key.endswith(sent)) and warned.is_new(f"different {name}"):
         logger.warning(
             "The caller of task %s derived a different lock key than this worker, so calls may be "

@@ -2,9 +2,9 @@
 
 Otherwise, a periodic task that was paused for ten ticks would run ten times in a row afterwards.
 
-The first call reserves an extra key, and later equal calls find that reservation. It uses the same
-header as a reservation made by ``delay()``. So it is cancelled in the same ways, on workers of
-earlier releases too: when the run starts, is revoked, or expires.
+The first call reserves its own key, as ``delay()`` does for a call in line, and later equal calls
+find that reservation. It is cancelled in the same ways, on workers of earlier releases too: when
+the run starts, is revoked, or expires.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 
 from ..errors import Holder
-from ..locking.keys import sibling_key
+from ..locking.keys import first_call_key, lock_of_call
 from ..messages.headers import RESERVED, read_reserved_key
 from ..options.lock_options import LONGEST
 from ..publishing.reservations import seconds_until
@@ -30,7 +30,7 @@ def first_equal_call(run: Run, pause: Holder) -> Holder | None:
     if run.is_eager or not run.options.policy.drops_duplicates:
         return None
     digest = run.options.call_digest(run.args, run.kwargs)
-    key = pause_prefix(run) + digest
+    key = first_call_key(run.key, digest)
     if not digest or read_reserved_key(run.headers) not in (None, key):
         return None  # its own reservation has kept equal calls from being published
     store, pause_left = run.locks.store, pause.ttl_left or 0.0
@@ -53,12 +53,9 @@ def first_equal_call(run: Run, pause: Holder) -> Holder | None:
 def find_successor(run: Run) -> Holder | None:
     """The equal call that has replaced this one in a pause, if there is one."""
     key = read_reserved_key(run.headers)
-    if not (key and key.startswith(pause_prefix(run))) or run.retries or run.waiting.is_redelivered:
+    if not key or lock_of_call(key) != run.key:
+        return None
+    if run.retries or run.waiting.is_redelivered:
         return None  # a run whose body may have begun is never skipped (R5)
     first = call_store(run, partial(run.locks.store.holder, key))
     return first if first and first.task_id != run.id else None
-
-
-def pause_prefix(run: Run) -> str:
-    """How the keys begin that calls of this lock reserve during a pause."""
-    return f"{sibling_key(run.key, 'first')}:"

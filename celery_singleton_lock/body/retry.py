@@ -4,17 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
-
-from celery.exceptions import Retry
 
 from ..errors import KeyDerivationError, StoreError
 from ..escaping import get_logger
+from ..locking.keys import key_digest
 from ..locking.store_lease import StoreLease
-from ..messages.headers import PINNED_KEY, RESERVED
+from ..locking.stores.base import is_same_call
+from ..messages.headers import FIRST_DIGEST, HEADER, PINNED_KEY, RESERVED
 from ..options.lock_options import LONGEST
 from ..publishing.calls import make_call
-from ..publishing.reservations import Call, reserved_key, seconds_until
+from ..publishing.reservations import (
+    Call,
+    cancel_keys,
+    reservation_headers,
+    reserved_key,
+    seconds_until,
+)
+from ..publishing.unsent import if_failed, if_held_back
 from .run import Run
 
 logger = get_logger(__name__)
@@ -40,6 +48,27 @@ def retry_call(run: Run, args: Any, kwargs: Any, headers: Any) -> Call | None:
     kwargs = task.request.kwargs if kwargs is None else kwargs
     call = make_call(task, args, kwargs)
     return call._replace(key=call.final_key(values)) if call else None
+
+
+@contextmanager
+def passing_on(run: Run, call: Call | None) -> Iterator[None]:
+    """While a retry is published, give it the headers that it inherits, and the run's window.
+
+    After ``retry(throw=False)`` the body returns. If that counted as the success of its call, the
+    retry would be skipped.
+    """
+    headers = {name: run.headers[name] for name in run.headers.keys() - {HEADER, FIRST_DIGEST}}
+    window = run.window
+    has_same_lock = call is None or run.named_key.endswith(call.key) or call.is_key_pinned
+    if window and has_same_lock:
+        headers[FIRST_DIGEST] = key_digest(window.key)
+
+    def take_back() -> None:
+        run.window = window
+
+    run.window = None
+    with run.with_headers(headers), if_failed(take_back):
+        yield
 
 
 @contextmanager
@@ -73,10 +102,17 @@ def keeping_for_retry(
         if not _is_key_derivable(call, headers):
             stack.enter_context(run.with_headers({PINNED_KEY: call.key}))
         if held_for:
-            stack.enter_context(_keeping_lock(run, held_for))
+            _keep_lock(run, held_for)
+            stack.enter_context(if_failed(partial(_keep_lock, run, 0.0)))
         # The message names the key kept for it, so that a worker which drops it can release that.
-        if (call.is_to_be_reserved or held_for) and not run.is_eager:
-            stack.enter_context(_reserving(run, call, seconds))
+        if call.is_to_be_reserved and not run.is_eager:
+            keys = _reserve(run, call, seconds)
+            undo = partial(_undo_reservation, run, keys)
+            stack.enter_context(run.with_headers(reservation_headers(keys)))
+            stack.enter_context(if_failed(undo))
+            stack.enter_context(if_held_back(run.task, run.id, undo))
+        elif held_for and not run.is_eager:
+            stack.enter_context(run.with_headers({RESERVED: run.key}))
         yield
 
 
@@ -86,19 +122,6 @@ def _is_key_derivable(call: Call, headers: Any) -> bool:
         return Call.of(call.options, call.args, call.kwargs, headers).key == call.key
     except KeyDerivationError:
         return False
-
-
-@contextmanager
-def _keeping_lock(run: Run, seconds: float) -> Iterator[None]:
-    """Keep the lock for the retry for ``seconds``. Cancel that if the block fails."""
-    _keep_lock(run, seconds)
-    try:
-        yield
-    except Retry:
-        raise  # Celery raises this once the retry has been published
-    except BaseException:
-        _keep_lock(run, 0.0)
-        raise
 
 
 def _keep_lock(run: Run, seconds: float) -> None:
@@ -114,33 +137,36 @@ def _keep_lock(run: Run, seconds: float) -> None:
         )
 
 
-@contextmanager
-def _reserving(run: Run, call: Call, seconds: float) -> Iterator[None]:
-    """Reserve a key for the retry, due in ``seconds``, and name it in the retry's headers.
-
-    If the block fails, cancel the reservation. If the key is the lock that this run holds, as with
-    ``"one_in_total"``, only set the header: :func:`_keeping_lock` keeps that lock for the retry.
-    """
+def _reserve(run: Run, call: Call, seconds: float) -> list[str]:
+    """Reserve a key for the retry, due in ``seconds``. Returns the keys that may be kept for it."""
     options = call.options
-    key = reserved_key(options, run.locks.address.key_prefix + call.key)
-    is_other_key = key != run.key
-    if is_other_key:
-        claimant = call.claimant(run.id, run.is_result_ignored, run.may_expire)
-        ttl = min(seconds + options.lock_reservation_ttl, LONGEST)
-        try:
-            run.locks.store.reserve(key, claimant, ttl)
-        except StoreError as error:
-            logger.warning(
-                "%s. Could not reserve the lock for the retry, so a duplicate may be published "
-                "before the retry runs",
-                error,
-            )
+    lock_key = run.locks.address.key_prefix + call.key
+    key = reserved_key(options, lock_key)
+    claimant = call.claimant(lock_key, run.id, run.is_result_ignored, run.may_expire)
+    # With "one_in_total", the run keeps its lock. But that names the call of this attempt, so a
+    # retry with other arguments needs its own key too.
+    keeps_lock = key == run.key and run.own_lease.is_held
+    is_same = is_same_call(claimant.call, run.own_lease.request.claimant.call)
+    if keeps_lock and (is_same or claimant.yields_to_any):
+        return [key]
+    ttl = min(seconds + options.lock_reservation_ttl, LONGEST)
     try:
-        with run.with_headers({RESERVED: key}):
-            yield
-    except Retry:
-        raise  # Celery raises this once the retry has been published
-    except BaseException:
-        if is_other_key:
-            run.locks.cancel(key, run.id)
-        raise
+        answer = run.locks.store.reserve(key, claimant, ttl)
+        while not answer.is_reserved and claimant.rule_out(answer):  # a retry is never a duplicate
+            answer = run.locks.store.reserve(key, claimant, ttl)
+    except StoreError as error:
+        logger.warning(
+            "%s. Could not reserve the lock for the retry, so a duplicate may be published "
+            "before the retry runs",
+            error,
+        )
+        return [key, claimant.own_key]
+    if not (answer.is_reserved and answer.key):
+        return [key]
+    return [answer.key, key] if keeps_lock else [answer.key]
+
+
+def _undo_reservation(run: Run, keys: list[str]) -> None:
+    cancel_keys(run.locks, keys, run.id)
+    if run.key in keys:
+        _keep_lock(run, 0.0)

@@ -19,13 +19,22 @@ from ..app.context import NO_LEASE, RUN, leave
 from ..app.events import log_fields
 from ..app.locks import AppLocks, Hold
 from ..callers.results import Requeued
-from ..errors import StoreError
+from ..errors import Holder, StoreError
 from ..escaping import get_logger, task_id_str
 from ..locking.lease import Lease
 from ..locking.store_lease import StoreLease
-from ..locking.stores.base import Claimant
+from ..locking.stores.base import Claimant, Window
 from ..messages.delivery import DELIVERY, UNSEEN, Delivery
-from ..messages.headers import HEADER, NEVER, OWN, RESERVED, Waiting, read_reserved_key
+from ..messages.headers import (
+    ALSO_RESERVED,
+    HEADER,
+    NEVER,
+    OWN,
+    RESERVED,
+    Waiting,
+    read_reserved_keys,
+)
+from ..messages.window import record_success
 from ..options.lock_options import LockOptions, ignores_result
 from ..options.policies import requeue_delay
 from .abort import Abort
@@ -63,6 +72,10 @@ class Run:
             differed.
         lease: What the body sees as ``self.lease``.
         own_lease: The lease that the run has requested. Not set if its caller holds the lock.
+        window: With ``lock_duplicate_window``: what to record if its body returns; else ``None``.
+        retry_record: A retry has the window of its first attempt. This is the key under which its
+            success is recorded for its own arguments too.
+        started_at: With a window: when it got its lock, in seconds since the epoch.
         shared: Empty, or the one value to return instead of calling the body, as under "join".
         is_started: Whether ``before_start`` has been called for it.
         work: The ``Work`` of its body, if that can be stopped from outside; else ``None``.
@@ -78,6 +91,9 @@ class Run:
     is_key_pinned = False
     lease: Lease = NO_LEASE
     own_lease: StoreLease
+    window: Window | None = None
+    retry_record = ""
+    started_at = 0.0
     shared: tuple[Any, ...] = ()
     is_in_body = is_replaced = False
     state: str | None = states.STARTED
@@ -237,22 +253,39 @@ class Run:
             if not (will_run_again or state in (None, states.RETRY)):
                 self.cancel_reservation()
 
+    def pop_reserved_keys(self) -> list[str]:
+        """Remove the keys that were reserved for this run from its headers, and return them."""
+        keys = read_reserved_keys(self.headers)
+        del self.headers[RESERVED]
+        self.headers.pop(ALSO_RESERVED, None)
+        return keys
+
     def cancel_reservation(self) -> None:
         """Cancel the reservation that ``delay()`` made for this run, because it will not start."""
-        reserved = read_reserved_key(self.headers)
-        del self.headers[RESERVED]
-        if reserved:
+        for reserved in self.pop_reserved_keys():
             # An earlier copy of the message may have run: do not cut its minimum hold short.
             min_hold = float(self.task.lock_min_hold_from_start or 0)
             AppLocks.of(self.task.app).cancel(reserved, self.id, min_hold)
 
+    def _record_success(self, window: Window) -> None:
+        task_id, worker, pid, _ = self.claimant()
+        success = Holder(task_id, worker, pid, self.started_at, self.lease.fencing_token)
+        record_success(self.locks, window, success)
+        if self.retry_record not in ("", window.key):
+            record_success(self.locks, window._replace(key=self.retry_record), success)
+
     def release(self, has_succeeded: bool) -> None:
         """Release the run's own lease, once. If the store is down, log it: the lock expires."""
         lease = self.lease
-        if self._is_released or not isinstance(lease, StoreLease) or lease.pid != os.getpid():
+        is_forked = isinstance(lease, StoreLease) and lease.pid != os.getpid()
+        if self._is_released or is_forked:
             return  # a process that the body has forked must not release its parent's lock
         if self._abort:
             self._abort.disarm()
+        if self.window and has_succeeded:
+            self._record_success(self.window)
+        if not isinstance(lease, StoreLease):
+            return
         try:
             if self._hold:
                 self._hold.end(has_succeeded)

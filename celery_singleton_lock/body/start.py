@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -10,22 +12,26 @@ from ..app.context import enter
 from ..app.hooks import app_hooks, lock_keys
 from ..app.locks import AppLocks
 from ..callers.results import end_succeeded_copy
-from ..errors import StoreError
+from ..errors import KeyDerivationError, StoreError
 from ..escaping import get_logger
 from ..locking.inner_lease import InnerLease
-from ..locking.keys import queued_key
+from ..locking.keys import lock_of_call, queued_key
 from ..locking.lease import NestedLease
 from ..locking.store_lease import StoreLease, new_owner_token
 from ..locking.stores.base import CONTINUED, Attempt, LockRequest, Place, Reserved
 from ..locking.stores.terms import PLAIN
 from ..messages.copies import done_mark, has_a_copy_succeeded
 from ..messages.headers import PINNED_KEY, RESERVED, read_pinned_key, read_reserved_key
+from ..messages.window import record_stored_success
 from ..options.lock_options import LockOptions
+from ..options.names import DEDUPLICATING_SCOPES
+from ..publishing.reservations import seconds_to_expiry
 from .conflict import ConflictHandler
 from .key_warnings import warn_of_doubtful_key
 from .paused import find_successor
+from .repeats import end_as_repeat, end_if_repeat, set_window
 from .run import Run
-from .store_access import acquire, with_eager_advice
+from .store_access import RepeatedCallError, acquire, with_eager_advice
 
 logger = get_logger(__name__)
 
@@ -47,11 +53,14 @@ def start(run: Run, options: LockOptions, args: Sequence[Any], kwargs: Mapping[s
 
     # 2. Try to acquire the lock, in one round trip.
     _create_lease(run, args, kwargs)
-    answer = acquire(run, _place_in_line(run))
+    try:
+        answer = acquire(run, _place_in_line(run))
 
-    # 3. If it is held, apply on_conflict. That returns only if the run gets the lock after all.
-    if not answer.is_acquired:
-        ConflictHandler(run).resolve(answer)
+        # 3. If it is held, apply on_conflict. That returns only if the run gets the lock after all.
+        if not answer.is_acquired:
+            ConflictHandler(run).resolve(answer)
+    except RepeatedCallError as repeat:  # only with lock_duplicate_window
+        end_as_repeat(run, repeat.success)
     waited = _finish_waiting(run)
 
     # 4. Renew the lock in the background, until Run.end() releases it.
@@ -120,6 +129,8 @@ def _set_key(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     run.is_key_pinned = bool(pinned) or run.key != run.named_key
     if (run.headers or options.lock_headers) and not pinned:
         warn_of_doubtful_key(run)
+    if options.lock_duplicate_window:
+        set_window(run, args, kwargs)
 
 
 def _needs_no_lock(run: Run) -> bool:
@@ -128,6 +139,9 @@ def _needs_no_lock(run: Run) -> bool:
     if enclosing:  # an eager call inside a task or a `with` block that has the same lock
         run.key, run.lease = enclosing.key, NestedLease(enclosing)
         enter(run)
+        if run.window:
+            end_if_repeat(run, run.window)
+            run.started_at = time.time()
         return True
     for feature in run.options.hooks(RunHooks):
         feature.before_acquire(run)
@@ -152,7 +166,7 @@ def _create_lease(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> N
         run.locks.child_keys.write(lease.request.owner_token, run.key)
     run.lease = run.own_lease = lease
     enter(run)
-    if RESERVED in run.headers and (successor := find_successor(run)):
+    if RESERVED in run.headers and not request.reserved and (successor := find_successor(run)):
         ConflictHandler(run).end_as_duplicate_of(successor)  # it was replaced during a pause
 
 
@@ -167,16 +181,33 @@ def _lock_request(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> L
     if not owner_token:  # an eager run: no worker has made a token or checked the store
         run.locks.check_store(options)
         owner_token = new_owner_token(options.message_terms(run.headers) or PLAIN)
-    if options.may_be_kept:
+    if options.may_be_kept or run.window:
         message = _message_id(run) or owner_token
         claimant = Attempt.of(claimant, message, options.lock_min_hold_from_start)
-    reserved, mark = None, None
-    if RESERVED in run.headers and read_reserved_key(run.headers) == queued_key(key):
-        reserved = Reserved(queued_key(key), options.lock_reservation_ttl)
+        if key == run.named_key:  # an inner lock may be on another server than the record
+            claimant.window = run.window
+    reserved = _reservation_beside_lock(run) if RESERVED in run.headers else None
+    mark = None
     if run.delivery.message_id:
         # After a success, this mark stops other copies of the message from running.
         mark = done_mark(run.task, run.id, run.delivery, run.waiting, key)
     return LockRequest(key, owner_token, options.lock_ttl, claimant, reserved=reserved, mark=mark)
+
+
+def _reservation_beside_lock(run: Run) -> Reserved | None:
+    """The reservation that the store ends with a grant, and prolongs with a refusal.
+
+    Not one that :mod:`.paused` may have made, because that has to last as long as the pause.
+    """
+    options = run.options
+    key = read_reserved_key(run.headers) or ""
+    has_line = options.lock_scope in DEDUPLICATING_SCOPES and not options.policy.drops_duplicates
+    is_of_call = has_line and lock_of_call(key) == run.key
+    if not (is_of_call or key == queued_key(run.key)):
+        return None
+    # A broker may drop an expired message without a word.
+    expires_in = seconds_to_expiry(run.task, {"expires": run.expires})
+    return Reserved(key, min(options.lock_reservation_ttl, expires_in))
 
 
 def _message_id(run: Run) -> str:
@@ -196,11 +227,11 @@ def _finish_waiting(run: Run) -> float:
         fields = {**run.fields, "waited": waited}
         logger.info(line, run.task.name, run.id, waited, run.key, extra=fields)
     if RESERVED in run.headers:
-        reserved = read_reserved_key(run.headers)
-        del run.headers[RESERVED]
-        if reserved and reserved not in (run.key, queued_key(run.key)):
-            # It was reserved during a pause, or by another version of the app with another key.
-            run.locks.cancel(reserved, run.id)
+        beside = run.own_lease.request.reserved
+        consumed = run.key, beside and beside.key
+        for reserved in run.pop_reserved_keys():
+            if reserved not in consumed:  # as in a pause, or if a deploy has changed the lock key
+                run.locks.cancel(reserved, run.id)
     return waited
 
 
@@ -208,6 +239,10 @@ def _after_acquire(run: Run) -> None:
     """The last checks, now that the run holds its lock."""
     if run.waiting.is_redelivered:  # again, because the previous holder may have been its copy
         _end_if_a_copy_has_succeeded(run, has_lock=True)
+    if run.window:
+        if run.key != run.named_key:
+            end_if_repeat(run, run.window)
+        run.started_at = time.time()
     for feature in run.options.hooks(RunHooks):
         feature.after_acquire(run)
         if run.shared:
@@ -248,6 +283,11 @@ def _end_if_a_copy_has_succeeded(run: Run, has_lock: bool) -> None:
     delivery = run.delivery
     if not has_a_copy_succeeded(run.task, run.id, delivery):
         return
+    if run.options.lock_duplicate_window and not has_lock:
+        with suppress(KeyDerivationError):  # a failure would overwrite the success
+            _set_key(run, run.args, run.kwargs)
+    if run.window:
+        record_stored_success(run.task, run.id, run.window)
     if has_lock:
         run.release(has_succeeded=False)
     elif delivery.key and run.waiting.place:  # the lock may have been handed to it

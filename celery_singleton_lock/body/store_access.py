@@ -9,7 +9,7 @@ from typing import NoReturn, TypeVar
 
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..callers.results import end_succeeded_copy
-from ..errors import StoreError
+from ..errors import Holder, StoreError
 from ..locking.stores.base import Acquisition, Place
 from ..messages.headers import GENERATION
 from ..options.policies import requeue_delay
@@ -26,6 +26,14 @@ OUTAGE_CACHE_FACTOR = 5
 MAX_OUTAGE_CACHE = 10.0
 
 
+class RepeatedCallError(Exception):
+    """An equal call has succeeded within the run's window. ``start`` catches this, and ends it."""
+
+    def __init__(self, success: Holder) -> None:
+        super().__init__()
+        self.success = success
+
+
 def acquire(run: Run, place: Place | None = None, seconds: float | None = None) -> Acquisition:
     """Try to acquire the run's lock. If it is held, take ``place`` in its line.
 
@@ -33,10 +41,13 @@ def acquire(run: Run, place: Place | None = None, seconds: float | None = None) 
 
     Raises:
         Ignore: A copy of the message has succeeded, or the store is down and the run was requeued.
+        RepeatedCallError: An equal call has succeeded.
     """
     lease = run.own_lease
     operation = partial(lease.acquire, place) if seconds is None else partial(lease.wait, seconds)
     answer = call_store(run, operation)
+    if answer.is_done and answer.holder.state == "succeeded":
+        raise RepeatedCallError(answer.holder)
     if answer.is_done:
         end_succeeded_copy(run.task)
     if answer.generation:  # its requeues and retries must not count as newer calls

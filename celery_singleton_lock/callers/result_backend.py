@@ -58,12 +58,10 @@ def has_succeeded(task: Any, task_id: str, published_at: float = 0.0) -> bool:
     """
     if stored_state(task, task_id) != states.SUCCESS:
         return False
-    return (
-        not published_at or _result_timestamp(task, task_id, default=published_at) >= published_at
-    )
+    return not published_at or result_timestamp(task, task_id, default=published_at) >= published_at
 
 
-def _result_timestamp(task: Any, task_id: str, default: float) -> float:
+def result_timestamp(task: Any, task_id: str, default: float) -> float:
     """When the run's result was stored, in seconds since the epoch; ``default`` if unknown."""
     try:
         moment = task.backend.get_task_meta(task_id).get("date_done")

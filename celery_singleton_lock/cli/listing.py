@@ -10,6 +10,7 @@ import click
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..views import LockSnapshot
+from .calls import reserved_calls
 from .common import Subcommand, as_json, fetch_arguments, more_queues, timeout
 from .fleet_warnings import why_locks_may_be_elsewhere
 from .layout import escaped, plural
@@ -115,11 +116,14 @@ def list_(
 
     A lock is in use if it is held, reserved or paused, if tasks are waiting for it, or if it has an
     override or recent starts that count against a rate limit. Each holder gets its own row, except
-    that a lock with a rate limit gets only one.
+    that a lock with a rate limit gets only one. With --state reserved, each queued call that keeps
+    its duplicates out gets a row too.
     """
     app = ctx.obj.app
     del filters["queues"]  # no filter: the app knows these queues by now
     every, partly_paused = all_locks(Locks(app))
+    if filters["state"] == "reserved":
+        every = [*every, *reserved_calls(app)]
     for pause in partly_paused:
         ctx.obj.error(escaped(describe_task(pause)))
     rows = list(_filtered(ctx, [one for status in every for one in status.per_holder()], **filters))

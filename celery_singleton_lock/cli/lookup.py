@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from typing import Any
 
 import click
@@ -15,6 +16,7 @@ from ..escaping import escape, shorten, strip_quotes
 from ..inspection import Locks
 from ..locking.keys import (
     is_wildcard,
+    lock_of_call,
     lock_told_by,
     name_and_digest,
     named_lock_key,
@@ -24,6 +26,7 @@ from ..locking.keys import (
 from ..locking.stores.base import LockStatus
 from ..views import LockSnapshot, with_seats
 from ..worker.startup_warnings import tasks_that_lock
+from .calls import call_entries
 from .common import command_error
 from .layout import lines, remedy, singleton_command
 from .output import SHOWN, describe_tenure, is_in_queue, short
@@ -105,6 +108,42 @@ def find_held_lock(app: Any, typed: str) -> tuple[str, str | None]:
     text = lines(f"Not released: {typed} has {len(matches)} matches. Pass one of these:", *choices)
     # Scripts rely on the exit code: 2 if the text is not the name of one lock.
     raise click.UsageError(text) if is_usage_error else command_error(text)
+
+
+def find_call_entry(app: Any, typed: str, task_id: str | None) -> LockSnapshot | None:
+    """The only reservation or success of a single call that a text matches, if there is one.
+
+    The text is the task id of its run, or names its lock. ``task_id`` is that of ``--holder``.
+
+    Raises:
+        CeleryCommandException: It matches several. They are listed.
+    """
+    prefix = Locks(app).key_prefix
+
+    @cache
+    def is_named(lock_key: str) -> bool:
+        return bool(match_locks(typed, [LockStatus(lock_key, None)], prefix))
+
+    found = []
+    if _WITH_NAME.search(typed):
+        found = list(call_entries(app, lambda key: is_named(lock_of_call(key))))
+    if not found and not task_id:
+        # A text with a lock in it is about that lock, unless all of it is a task id.
+        is_lock = bool(_WITH_NAME.search(typed))
+        every = call_entries(app)
+        found = [entry for entry in every if not is_lock or entry.holders[0].task_id == typed]
+        task_id = typed
+    if found and task_id:
+        meant = set(_holders_named(task_id, [entry.holders[0] for entry in found]))
+        found = [entry for entry in found if entry.holder in meant]
+    if len(found) > 1:
+        choices = (
+            f"  {shlex.quote(short(entry.key))} --holder {shlex.quote(entry.holders[0].task_id)}"
+            for entry in found[:MOST_NAMED]
+        )
+        fault = f"Not released: {typed} matches {len(found)} calls. Pass one of them, such as:"
+        raise command_error(fault, *choices)
+    return found[0] if found else None
 
 
 def _with_id(typed: str, held: Sequence[LockSnapshot]) -> list[tuple[str, str | None]]:

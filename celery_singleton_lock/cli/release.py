@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, cast
 
 import click
@@ -11,14 +12,18 @@ from ..app.commands import celery_command
 from ..errors import Holder
 from ..escaping import escape
 from ..inspection import Locks
+from ..locking.keys import is_success_key
 from ..views import LockSnapshot, lock_snapshot
 from ..worker.remote_command import why_no_remote_control
 from .common import Subcommand, command_error, timeout
 from .fleet import ask_setups, fetch_pools
 from .layout import lines, remedy, with_details
 from .liveness import RENEWS, RUNS, SILENT, UNKNOWN, RunStates, describe, is_alive
-from .lookup import choose_holder, find_held_lock
+from .lookup import choose_holder, find_call_entry, find_held_lock
 from .output import confirm, describe_holder, describe_ownership, describe_tenure, echo, short
+
+#: The task id of the run that has succeeded, in the error or the log message of its duplicate.
+_SUCCESS = re.compile(r"already succeeded as task (.+), which started at ")
 
 
 @click.command(cls=Subcommand, short_help="Force-release a lock.")
@@ -53,6 +58,9 @@ def release(
     long as exactly one lock matches. If the lock has several holders, the command releases one of
     them at a time.
 
+    To let a call run again, pass the task id of the equal call that keeps it out: one whose message
+    was lost, or one that has succeeded within the lock_duplicate_window.
+
     Without --force, the command refuses if the holder is still running, because a second instance
     could then run at the same time. It also refuses if the holder is an active workflow, because
     its remaining steps would fail.
@@ -60,10 +68,40 @@ def release(
     Exits with 1 if nothing was released.
     """
     locks = Locks(ctx.obj.app)
-    key, task_id = find_held_lock(ctx.obj.app, lock)
-    status = lock_snapshot(locks, key)
-    holder = choose_holder(status, named or task_id)
-    status = status.about(holder)
+    if success := _SUCCESS.search(lock):
+        lock = success[1]  # that message also names a lock, which another call may have by now
+    try:
+        key, task_id = find_held_lock(ctx.obj.app, lock)
+        status = lock_snapshot(locks, key)
+        holder = choose_holder(status, named or task_id)
+    except click.ClickException:
+        entry = find_call_entry(ctx.obj.app, lock, named)
+        if entry is None:
+            raise
+        _release_call(ctx, entry, yes)
+    else:
+        _release_lock(ctx, status.about(holder), force, yes, timeout)
+
+
+def _release_call(ctx: click.Context, entry: LockSnapshot, yes: bool) -> None:
+    """Delete the reservation or the recorded success of one call."""
+    (run,) = entry.holders
+    kind = "recorded success" if is_success_key(entry.key) else "reservation"
+    what = f"the {kind} of task {run.task_id} for {short(entry.key)}"
+    if not yes:
+        echo(ctx, f"Equal calls do not run because of {what}")
+        click.confirm("Release it?", abort=True)
+    if not Locks(ctx.obj.app).force_release(entry.key, run):
+        raise command_error(f"Not released: {what} has ended in the meantime")
+    confirm(ctx, f"Released {what}, so the next equal call runs")
+
+
+def _release_lock(
+    ctx: click.Context, status: LockSnapshot, force: bool, yes: bool, timeout: float
+) -> None:
+    locks = Locks(ctx.obj.app)
+    key = status.key
+    holder = cast(Holder, status.holder)
     flow = status.workflow
     if flow:
         may_still_run, explanation = _workflow_may_be_active(

@@ -52,6 +52,10 @@ _LOCK_OF_KEY = re.compile(
     rf"|((?:queued:)?{_LOCK}))\Z",
     re.DOTALL,
 )
+#: The key of a call's own entry. The first and the third group make up the key of its lock.
+_CALL_KEY = re.compile(
+    rf"([^{{]*\{{\d+}}:)(first|succeeded):({_LOCK}):[0-9a-f]{{{_DIGEST_SIZE * 2}}}", re.DOTALL
+)
 
 #: The values that count: by parameter name, or in the order named by ``lock_args``.
 CountedValues = Union[Mapping[str, Any], Sequence[Any]]
@@ -244,6 +248,27 @@ def queued_key(key: str) -> str:
     return sibling_key(key, "queued")
 
 
+def first_call_key(key: str, digest: str) -> str:
+    """The key that a call with this lock reserves for itself, as the first of all equal ones."""
+    return f"{sibling_key(key, 'first')}:{digest}"
+
+
+def success_key(key: str, digest: str) -> str:
+    """The key under which the successes of a call with this lock are recorded."""
+    return f"{sibling_key(key, 'succeeded')}:{digest}"
+
+
+def is_success_key(key: str) -> bool:
+    """Whether :func:`success_key` has made this key."""
+    return key.partition("}:")[2].startswith("succeeded:")
+
+
+def lock_of_call(key: str | None) -> str | None:
+    """The lock key in a :func:`first_call_key` or a :func:`success_key`; else ``None``."""
+    found = _CALL_KEY.fullmatch(key or "")
+    return found[1] + found[3] if found else None
+
+
 def call_digest(
     task_name: str,
     parameters: Parameters,
@@ -279,6 +304,7 @@ def name_and_digest(key: str) -> tuple[str, str]:
 
     ``singleton:{23}:1:shop.buy:0d5f…`` gives ``("shop.buy", "0d5f…")``.
     """
+    key = lock_of_call(key) or key
     rest, _, digest = key.partition("}:")[2].rpartition(":")
     _, _, name = rest.removeprefix("queued:").partition(":")
     return name, digest

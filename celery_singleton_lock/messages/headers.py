@@ -36,6 +36,16 @@ GENERATION = "singleton_generation"
 CONTINUED_AT = "singleton_continued_at"
 #: Message header: the key that was reserved for the run. Dropped once the run has its lock.
 RESERVED = "singleton_reserved"
+#: Beside it, a second key that may be kept for the run: if the store's answer was lost, so that the
+#: caller does not know which of two it has, or if a retry with other arguments keeps its lock.
+ALSO_RESERVED = "singleton_also_reserved"
+
+#: Message header with ``lock_duplicate_window``: when the call was due, in µs since the epoch. The
+#: first worker that receives it adds this, and its retries inherit it.
+DUE = "singleton_due"
+#: Likewise, of a retry with the lock of its first attempt: the digest of that attempt's call. It is
+#: still that call, even if the body has changed an argument, such as a counter.
+FIRST_DIGEST = "singleton_first_digest"
 
 #: Message header of a retry: the lock key of its first attempt, without the app's prefix. Only if
 #: the retry's arguments give another key, because the body or a base class has changed them.
@@ -72,7 +82,7 @@ _LONGEST_TERMS = 200
 
 #: The headers that a run takes out of its request, so that its task does not see them.
 OWN = frozenset((HEADER, GENERATION, CONTINUED_AT, RESERVED, PINNED_KEY, TERMS, AFTER, CALLERS_KEY))
-OWN |= {ARGUMENTS_DIGEST, REPLACES}
+OWN |= {ARGUMENTS_DIGEST, REPLACES, ALSO_RESERVED, DUE, FIRST_DIGEST}
 
 
 def _is_count(value: Any) -> bool:
@@ -95,6 +105,10 @@ def _is_bool(value: Any) -> bool:
 
 def _is_id(value: Any) -> bool:
     return isinstance(value, str) and len(value) <= _LONGEST_ID
+
+
+def _is_digest(value: Any) -> bool:
+    return isinstance(value, str) and re.fullmatch("[0-9a-f]{40}", value) is not None
 
 
 def _is_original(value: Any) -> bool:
@@ -267,12 +281,27 @@ def read_generation(headers: Mapping[str, Any], header: str = GENERATION) -> int
     return 0
 
 
-def read_reserved_key(headers: Mapping[str, Any] | None) -> str | None:
+def read_reserved_key(headers: Mapping[str, Any] | None, header: str = RESERVED) -> str | None:
     """The key that was reserved for the run of a message with these headers, if there is one."""
-    key = (headers or {}).get(RESERVED)
+    key = (headers or {}).get(header)
     if key is None or (isinstance(key, str) and 0 < len(key) <= _LONGEST_KEY):
         return key
-    _log_unreadable(RESERVED)
+    _log_unreadable(header)
+    return None
+
+
+def read_reserved_keys(headers: Mapping[str, Any] | None) -> list[str]:
+    """All keys that have to be freed if the run of a message with these headers does not start."""
+    keys = (read_reserved_key(headers, header) for header in (RESERVED, ALSO_RESERVED))
+    return [key for key in keys if key]
+
+
+def read_first_digest(headers: Mapping[str, Any]) -> str | None:
+    """The digest of the call that a retry belongs to, if these headers have it."""
+    digest = headers.get(FIRST_DIGEST)
+    if digest is None or _is_digest(digest):
+        return digest
+    _log_unreadable(FIRST_DIGEST)
     return None
 
 
@@ -299,7 +328,7 @@ def read_callers_key(
     digest = headers.get(ARGUMENTS_DIGEST)
     if digest is None:
         return read_lock_key(headers, CALLERS_KEY, lock_name)
-    if isinstance(digest, str) and re.fullmatch("[0-9a-f]{40}", digest):
+    if _is_digest(digest):
         with suppress(KeyDerivationError):  # the run fails with the same error
             return key_with_headers(named_lock_key("", lock_name, digest), header_values)
     _log_unreadable(ARGUMENTS_DIGEST)
@@ -329,7 +358,16 @@ def has_valid_terms(owner_token: str, secret: str) -> bool:
 
 def next_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
     """The headers of this package that a retry or a requeued message takes over unchanged."""
-    names = (GENERATION, CONTINUED_AT, RESERVED, PINNED_KEY, TERMS)
+    names = (
+        GENERATION,
+        CONTINUED_AT,
+        RESERVED,
+        ALSO_RESERVED,
+        PINNED_KEY,
+        TERMS,
+        DUE,
+        FIRST_DIGEST,
+    )
     return {name: value for name, value in headers.items() if name in names}
 
 

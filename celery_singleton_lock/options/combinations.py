@@ -21,6 +21,9 @@ _LIMIT, _MIN_HOLD = ("lock_limit", lambda limit: limit != 1), ("lock_min_hold_fr
 _DEDUPLICATION = "lock_scope", lambda scope: scope in DEDUPLICATING_SCOPES
 _ONE_QUEUED = "lock_scope", lambda scope: scope == "one_queued_one_running"
 _PRIORITY = "lock_order", lambda order: order == "priority"
+_WINDOW = "lock_duplicate_window", bool
+_WORKFLOW = "lock_scope", lambda scope: scope == "workflow"
+_CALLABLE = "on_conflict", callable
 _NOT_WAIT = "on_conflict", lambda value: value != "wait"
 _NOT_DEBOUNCED = _policies(lambda policy: not policy.may_be_debounced)
 _LATEST_WINS = _policies(lambda policy: policy.latest_wins)
@@ -33,6 +36,9 @@ _OUT_OF_ORDER = "an older call could finish after the newest one"
 _MERGED = "one run would do the work of several calls"
 _NOTHING_TO_PASS = "new calls do not wait in line then, so an urgent one has nothing to pass"
 _LEFT_TO_THE_BULK = "an urgent call would not be published while an equal one waits among the bulk"
+_CHANGED_BACK = "the newest call must run, even if it repeats an earlier one"
+_PLAIN_POLICY = "Remove lock_duplicate_window, or set on_conflict to 'wait', 'skip' or 'fail'"
+_ONE_IN_TOTAL = "Remove lock_duplicate_window, or set lock_scope='one_in_total'"
 _REMOVE_ONE = "Remove one of the two"
 _USE_ITS_POLICY = f"{_REMOVE_ONE}, or set on_conflict='debounce'"
 _SPACE_OUT = "To space those runs out, use lock_min_hold_from_start instead of lock_rate"
@@ -48,6 +54,15 @@ _CONTRADICTIONS: tuple[tuple[_Values, _Values, str, str], ...] = (
     (_DEBOUNCE, _DEDUPLICATION, _UNSENT, f"{_REMOVE_ONE}, or set lock_scope='one_running'"),
     (_DEBOUNCE, _LIMIT, _OUT_OF_ORDER, f"{_REMOVE_ONE}, or set lock_limit=1"),
     (_DEBOUNCE, _PRIORITY, _NOTHING_TO_PASS, _REMOVE_ONE),
+    (_WINDOW, _DEBOUNCE, _CHANGED_BACK, _REMOVE_ONE),
+    (_WINDOW, _LATEST_WINS, _CHANGED_BACK, _PLAIN_POLICY),
+    (_WINDOW, _JOIN, "a late duplicate would be skipped, and share no result", _PLAIN_POLICY),
+    (_WINDOW, _CALLABLE, "the callable decides only while the lock is held", _PLAIN_POLICY),
+    (_WINDOW, _ONE_QUEUED, "this scope promises a new run after each call", _ONE_IN_TOTAL),
+    (_WINDOW, _WORKFLOW, "the task succeeds before its steps have run", _REMOVE_ONE),
+    (_WINDOW, _RATE, "lock_rate is meant for tasks where every call has to run", _REMOVE_ONE),
+    (_WINDOW, _LIMIT, "equal calls could run side by side, before one has succeeded", _REMOVE_ONE),
+    (_WINDOW, _MIN_HOLD, "the task would stay locked after a failure too", _REMOVE_ONE),
     (_PRIORITY, _NO_LINE, _NOTHING_TO_PASS, "Remove lock_order, or set on_conflict='wait'"),
     (_PRIORITY, _DEDUPLICATION, _LEFT_TO_THE_BULK, _REMOVE_ONE),
     (_NOT_WAIT, _ONE_QUEUED, "later calls rely on the queued task", "Set on_conflict='wait'"),

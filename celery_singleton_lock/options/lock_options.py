@@ -61,6 +61,7 @@ class LockOptions:
     lock_args: LockArgs = None
     on_conflict: OnConflict = "skip"
     lock_scope: str = "one_running"
+    lock_duplicate_window: float | None = None
     lock_limit: float | Callable[..., float] = 1
     lock_rate: Any = None
     lock_headers: tuple[str, ...] = ()

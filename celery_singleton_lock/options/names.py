@@ -25,6 +25,7 @@ ATTRIBUTES: Mapping[str, str | None] = {
     "lock_headers": "singleton_lock_headers",
     "on_conflict": "singleton_on_conflict",
     "lock_scope": None,
+    "lock_duplicate_window": None,
     "lock_limit": None,
     "lock_rate": None,
     "lock_debounce": None,
@@ -52,6 +53,7 @@ LATER_OPTIONS = (
     "lock_debounce_max_wait",
     "lock_order",
     "lock_headers",
+    "lock_duplicate_window",
 )
 
 

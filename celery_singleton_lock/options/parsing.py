@@ -58,6 +58,7 @@ _DURATIONS = {
     "lock_min_hold_from_start": True,
     "lock_reservation_ttl": False,
     "lock_wait_timeout": False,
+    "lock_duplicate_window": False,
     "lock_debounce": False,
     "lock_debounce_max_wait": False,
 }

@@ -142,6 +142,18 @@ class Fail(Outcome):
     log_line = "Task %s[%s] failed: %s is %s"
 
 
+class SkipRepeat(Skip):
+    """The run is skipped, because an equal call has succeeded within its window."""
+
+    log_line = "Task %s[%s] skipped: an equal call with the lock %s has already %s"
+
+
+class FailRepeat(Fail):
+    """The same under "fail"."""
+
+    log_line = "Task %s[%s] failed: an equal call with the lock %s has already %s"
+
+
 @dataclass(frozen=True)
 class Requeue(Outcome):
     """The run waits without a slot: it comes again after ``countdown`` seconds, or when woken."""

@@ -1,7 +1,8 @@
 """Publishes calls, and reserves those whose lock begins at the publish.
 
-A reservation belongs to a task id, and has a digest of the call's arguments. Its key travels in the
-message, because during a deploy the worker may derive another key from the same call.
+A reservation belongs to a task id, and has a digest of the call's arguments. A lock has only one,
+so each further call in its line reserves a key of its own: see ``QueuedCall``. The reserved key
+travels in the message, because during a deploy the worker may derive another one.
 
 What becomes of a duplicate that reaches a worker is decided in ``options/policies``.
 """
@@ -14,8 +15,10 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timezone
+from functools import partial
 from typing import Any, NamedTuple, cast
 
+from celery import states
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from ..app.context import is_outside_workflow
@@ -23,18 +26,21 @@ from ..app.events import emit, log_fields
 from ..app.hooks import lock_keys
 from ..app.locks import AppLocks
 from ..app.orphans import KeptLock, release_if_orphaned
-from ..callers.result_backend import is_finished, result_readers
+from ..callers.result_backend import is_finished, result_readers, stored_state
 from ..callers.results import SingletonResult
 from ..errors import Holder, LockHeldError, StoreError
 from ..escaping import get_logger, task_id_str
 from ..locking.canonical import are_plain
-from ..locking.keys import key_with_headers, queued_key
-from ..locking.stores.base import Claimant, Reservation
+from ..locking.keys import first_call_key, key_with_headers, queued_key
+from ..locking.stores.base import UNSTORED, UNSURE, Reservation
+from ..locking.stores.calls import QueuedCall
 from ..messages.delivery import new_message_id
-from ..messages.headers import RESERVED
+from ..messages.headers import ALSO_RESERVED, RESERVED
 from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
 from ..options.names import DEDUPLICATING_SCOPES
 from ..signals import lock_refused
+from ..state import app_state
+from .unsent import can_deduplicate, if_failed, if_held_back, stop_deduplicating
 
 logger = get_logger(__name__)
 
@@ -94,8 +100,10 @@ class Call(NamedTuple):
         """Whether the task's ``lock_scope`` excludes duplicates from the publish on, and can."""
         return self.options.lock_scope in DEDUPLICATING_SCOPES and bool(self.key)
 
-    def claimant(self, task_id: str, is_result_ignored: bool, may_expire: bool) -> Claimant:
-        """How this call identifies itself to the store when it is reserved.
+    def claimant(
+        self, lock_key: str, task_id: str, is_result_ignored: bool, may_expire: bool
+    ) -> QueuedCall:
+        """How this call identifies itself to the store when it is reserved for this lock.
 
         That includes whether its result is ignored, and whether its message may expire.
         """
@@ -105,7 +113,11 @@ class Call(NamedTuple):
         summary = self.options.call_fingerprint(
             key, self.args, self.kwargs, is_result_ignored, may_expire
         )
-        return Claimant(task_id_str(task_id), socket.gethostname(), os.getpid(), summary)
+        claimant = QueuedCall(task_id_str(task_id), socket.gethostname(), os.getpid(), summary)
+        if digest := summary.lstrip(UNSTORED + UNSURE):
+            claimant.own_key = first_call_key(lock_key, digest)
+            claimant.yields_to_any = self.options.policy.drops_duplicates
+        return claimant
 
 
 class PublishHooks:
@@ -147,7 +159,7 @@ def signed(message: Mapping[str, Any]) -> dict[str, Any]:
     return {**message, "message_id": message.get("message_id") or new_message_id()}
 
 
-def is_settled_at_start(app: Any, message: Mapping[str, Any]) -> bool:
+def is_settled_at_start(message: Mapping[str, Any]) -> bool:
     """Whether a call is published in any case, so that only its run asks for the lock.
 
     That is so for these calls:
@@ -155,17 +167,24 @@ def is_settled_at_start(app: Any, message: Mapping[str, Any]) -> bool:
     - A member of a canvas: without it, the canvas would hang.
     - A call with links: they would be lost.
     - A call whose caller names the task id, and so wants that run.
-    - Any call with ``task_always_eager``.
 
     Args:
-        app: The app.
         message: The options of ``apply_async``, ``task_id``, ``link`` and ``link_error`` included.
     """
     for name in _AWAITED:
         if message.get(name) is not None:
             return True
-    is_named = message.get("task_id") or message.get("link") or message.get("link_error")
-    return bool(is_named or setting(app, "task_always_eager"))
+    return bool(message.get("task_id") or message.get("link") or message.get("link_error"))
+
+
+def _can_reserve(app: Any) -> bool:
+    """Whether calls wait in a queue, for a worker that has this store and frees the reservation."""
+    timetable = app_state(app).timetable
+    if timetable and timetable.is_queueing:  # only in a user's tests
+        return True
+    if setting(app, "task_always_eager"):
+        return False
+    return AppLocks.of(app).store.is_shared_between_processes
 
 
 def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..., Any]) -> Any:
@@ -193,7 +212,9 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
     def send_signed(**more: Any) -> Any:
         return send(**signed({**message, **more}))
 
-    if not call.is_to_be_reserved or is_settled_at_start(task.app, message):
+    if not call.is_to_be_reserved or is_settled_at_start(message):
+        return send_signed()
+    if not (_can_reserve(task.app) and can_deduplicate(task)):
         return send_signed()
     return _reserve_and_send(task, call, message, send_signed)
 
@@ -206,13 +227,16 @@ def _reserve_and_send(
     If the call is a duplicate of an earlier run, nothing is published: the caller gets that run's
     result, or ``LockHeldError`` under the policy "fail".
     """
-    locks, options = AppLocks.of(task.app), call.options
-    if not locks.store.is_shared_between_processes:
-        return send()  # a worker in another process could never free the reservation
-    key = locks.address.key_prefix + call.key
-    key = reserved_key(options, key if is_outside_workflow() else lock_keys(task.app, key).taken)
-    claimant = _publisher(task, call, message)
-    headers = {**(message.get("headers") or {}), RESERVED: key}
+    locks = AppLocks.of(task.app)
+    lock_key = locks.address.key_prefix + call.key
+    if not is_outside_workflow():
+        lock_key = lock_keys(task.app, lock_key).taken
+    key = reserved_key(call.options, lock_key)
+    task_id = _new_task_id()
+    claimant = call.claimant(
+        lock_key, task_id, ignores_result(task, message), _may_expire(task, message)
+    )
+    keys = [key, claimant.own_key]  # until the store has answered, it may have reserved either
     try:
         reservation = _reserve(task, locks, key, call, claimant, message)
     except StoreError as error:
@@ -220,20 +244,37 @@ def _reserve_and_send(
         locks.outages.record_failure(
             error, key, "calls are published without checking for duplicates"
         )
-        return send(task_id=claimant.task_id, headers=headers)
     except BaseException:
-        locks.cancel(key, claimant.task_id)
+        cancel_keys(locks, keys, task_id)
         raise
-    locks.outages.record_success(key)
-    if reservation is None:  # the lock is taken, but this call is no duplicate of its holder
-        return send()
-    if not reservation.is_reserved:  # a duplicate
-        return _first_result(task, options, key, reservation.holder)
-    try:
-        return send(task_id=claimant.task_id, headers=headers)
-    except BaseException:  # if the message gets through after all, its run asks for the lock
-        locks.cancel(key, claimant.task_id)
-        raise
+    else:
+        locks.outages.record_success(key)
+        if reservation is None:  # no key is free, but this call is no duplicate
+            return send()
+        if not reservation.is_reserved:
+            return _first_result(task, call.options, key, reservation.holder)
+        keys = [reservation.key or key]
+    headers = {**(message.get("headers") or {}), **reservation_headers(keys)}
+    # If the message gets through after all, its run asks for the lock.
+    cancel = partial(cancel_keys, locks, keys, task_id)
+
+    def give_up() -> None:
+        stop_deduplicating(task)
+        cancel()
+
+    with if_failed(cancel), if_held_back(task, task_id, give_up):
+        return send(task_id=task_id, headers=headers)
+
+
+def reservation_headers(keys: Sequence[str]) -> dict[str, str]:
+    """The headers that name one or two reserved keys. Earlier releases free only the first."""
+    return dict(zip((RESERVED, ALSO_RESERVED), filter(None, keys), strict=False))
+
+
+def cancel_keys(locks: AppLocks, keys: Sequence[str], task_id: str) -> None:
+    """Free those of these keys that are reserved for this task id."""
+    for key in filter(None, keys):
+        locks.cancel(key, task_id)
 
 
 def reserved_key(options: LockOptions, lock_key: str) -> str:
@@ -279,11 +320,6 @@ def seconds_to_expiry(task: Any, message: Mapping[str, Any]) -> float:
     )
 
 
-def _publisher(task: Any, call: Call, message: Mapping[str, Any]) -> Claimant:
-    """The claimant for which a call is reserved, with a new task id for its run."""
-    return call.claimant(_new_task_id(), ignores_result(task, message), _may_expire(task, message))
-
-
 def _new_task_id() -> str:
     """A random UUID of version 4. With ``celery.uuid()``, a duplicate takes 5 % longer."""
     text = os.urandom(16).hex()
@@ -300,12 +336,12 @@ def _reserve(
     locks: AppLocks,
     key: str,
     call: Call,
-    claimant: Claimant,
+    claimant: QueuedCall,
     message: Mapping[str, Any],
 ) -> Reservation | None:
     """Reserve the call, or find the earlier run that covers it.
 
-    Returns ``None`` if another holder has the lock, but the call has to be published all the same.
+    Returns ``None`` if other runs have its keys, but the call has to be published all the same.
     """
     seconds = _life(task, call.options, message)
     give_up_at = time.monotonic() + LEAVING_FOR
@@ -314,26 +350,47 @@ def _reserve(
         holder = reservation.holder
         if reservation.is_reserved:
             return reservation
-        kept = KeptLock(key, holder, reservation.kept_since, reservation.is_stored)
+        its_key = reservation.key or key
+        kept = KeptLock(its_key, holder, reservation.kept_since, reservation.is_stored)
         if release_if_orphaned(locks, task, call.options, kept):
-            continue  # the lock was kept for a run that has ended, and is free now
-        is_covered = reservation.is_same_call or call.options.policy.drops_duplicates
-        # A manual lock has no result for the caller. Another call does not cover this one if the
-        # policy lets every call run. And a run may publish its own successor.
-        if not holder.task_id or not is_covered or _is_current_run(task.app, holder.task_id):
+            continue  # the key was kept for a run that has ended, and is free now
+        if its_key == claimant.own_key and _release_if_revoked(locks, task, kept):
+            continue
+        if _covers(task, call.options, message, reservation):
+            if not reservation.is_running or not is_finished(task, holder.task_id):
+                return reservation
+            # The holder's result is stored, and its lock is about to be free. If the caller knows
+            # the result already, it expects a new run (R5), so wait a moment for the release.
+            if time.monotonic() < give_up_at:
+                time.sleep(POLL_INTERVAL)
+                continue
+        if not claimant.rule_out(reservation):
             return None
-        will_holder_run = reservation.is_running or reservation.is_sure
-        if not will_holder_run and not _may_expire(task, message):
-            return None  # the earlier run may never start, and this call has to run
-        if call.options.on_conflict != "fail" and not _has_an_answer(task, message, reservation):
-            return None  # the caller would wait for the earlier run's result in vain
-        if not reservation.is_running or not is_finished(task, holder.task_id):
-            return reservation
-        # The holder's result is stored, and its lock is about to be free. If the caller knows the
-        # result already, it expects a new run (R5), so wait a moment for the release.
-        if time.monotonic() >= give_up_at:
-            return None
-        time.sleep(POLL_INTERVAL)
+
+
+def _release_if_revoked(locks: AppLocks, task: Any, kept: KeptLock) -> bool:
+    """Free the reservation of a revoked call, which no worker does while that is in a backlog."""
+    if result_readers(type(task), task.app) != "all":
+        return False
+    task_id = kept.holder.task_id
+    return stored_state(task, task_id) == states.REVOKED and locks.store.cancel(kept.key, task_id)
+
+
+def _covers(
+    task: Any, options: LockOptions, message: Mapping[str, Any], refusal: Reservation
+) -> bool:
+    """Whether the run that the store has named makes this call unnecessary."""
+    task_id = refusal.holder.task_id
+    if not task_id:
+        return False  # a manual lock has no result for the caller
+    if not (refusal.is_same_call or options.policy.drops_duplicates):
+        return False  # the policy lets every other call run
+    if _is_current_run(task.app, task_id):
+        return False  # a run may publish its own successor
+    will_holder_run = refusal.is_running or refusal.is_sure
+    if not will_holder_run and not _may_expire(task, message):
+        return False  # the earlier run may never start, and this call has to run
+    return options.on_conflict == "fail" or _has_an_answer(task, message, refusal)
 
 
 def _is_current_run(app: Any, task_id: str) -> bool:
@@ -373,6 +430,8 @@ def _first_result(task: Any, options: LockOptions, key: str, holder: Holder) -> 
         holder,
         extra=log_fields(task.name, "", key),
     )
-    result = cast(SingletonResult, task.AsyncResult(holder.task_id))
+    timetable = app_state(task.app).timetable  # only in a user's tests
+    eager_result = timetable and timetable.shared_result(holder.task_id)
+    result = cast(SingletonResult, eager_result or task.AsyncResult(holder.task_id))
     result.is_duplicate, result.holder = True, holder
     return result

@@ -17,12 +17,13 @@ These context managers set up a situation:
 
 - ``fresh_locks``: locks are stored in memory, and none is held.
 - ``held``: another task holds a lock.
+- ``queued``: calls wait in their queue, so that duplicates are not sent.
 - ``store_away``: the lock store is unreachable.
 - ``settings``: the app has different settings.
 
 ``lose`` takes a lock away from the task that holds it. ``let_time_pass`` moves the clock forward
-for minimum hold times, rate limits and pauses, and runs the debounced calls and retries that become
-due.
+for minimum hold times, duplicate windows, rate limits and pauses, and runs the debounced calls and
+retries that become due.
 
 To check the outcome, use ``assert_duplicate``, ``assert_not_run`` and ``assert_free``.
 
@@ -30,7 +31,7 @@ To check the outcome, use ``assert_duplicate``, ``assert_not_run`` and ``assert_
 """
 
 from .asserting import assert_duplicate, assert_free, assert_not_run
-from .staging import fresh_locks, held, let_time_pass, lose, settings, store_away
+from .staging import fresh_locks, held, let_time_pass, lose, queued, settings, store_away
 
 __all__ = [
     "assert_duplicate",
@@ -40,6 +41,7 @@ __all__ = [
     "held",
     "let_time_pass",
     "lose",
+    "queued",
     "settings",
     "store_away",
 ]

@@ -32,6 +32,7 @@ _VERBS = LockStore.__abstractmethods__ - {"close", "__str__"}
 _VERBS |= {"agree", "seats", "note_delayed", "newer_delayed", "run_operation"}
 _VERBS |= {"back_off", "set_override", "end_override", "limits"}
 _VERBS |= {"run_operations", "report_steps", "admit", "stop_steps", "workflows"}
+_VERBS |= {"record_success", "find_success", "call_keys"}
 
 
 @contextmanager
@@ -146,6 +147,34 @@ def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
         yield next(holder for holder in lock.holders() if holder.task_id == task_ids[0])
 
 
+@contextmanager
+def queued(app: Any) -> Iterator[None]:
+    """Have calls wait in a queue during a ``with`` block, so that ``delay()`` drops duplicates.
+
+    ::
+
+        with queued(app):
+            first = rebuild_index.delay(7)
+            assert_duplicate(rebuild_index.delay(7), of=first)
+
+    Eager calls of singleton tasks stay PENDING, and run in their order when the block ends, or when
+    you call ``get()`` or :func:`let_time_pass`. Other calls go to the broker as usual.
+
+    Raises:
+        ConfigurationError: The block is not inside :func:`fresh_locks`, or locks are turned off.
+    """
+    _check_enabled(app)
+    timetable = app_state(app).timetable
+    if timetable is None:
+        raise ConfigurationError(
+            "queued() only works with locks in memory. Use the singleton_locks fixture or "
+            "fresh_locks()"
+        )
+    with patch.object(timetable, "is_queueing", True):
+        yield
+    timetable.let_pass(0)
+
+
 def lose(lock: Lock) -> None:
     """Take a lock away from the task that holds it, as if its process had hung for too long.
 
@@ -178,10 +207,10 @@ def let_time_pass(app: Any, seconds: float | timedelta) -> None:
 
         let_time_pass(app, timedelta(hours=1))
 
-    This ends minimum hold times, reservations, pauses and the periods of rate limits. Running tasks
-    keep their locks. Eager calls that are debounced or have backed off run when they become due. A
-    workflow with no running step loses its lock once its queued steps are overdue by
-    ``lock_reservation_ttl``.
+    This ends minimum hold times, duplicate windows, reservations, pauses and the periods of rate
+    limits. Running tasks keep their locks. Eager calls that are debounced or have backed off run
+    when they become due. A workflow with no running step loses its lock once its queued steps are
+    overdue by ``lock_reservation_ttl``.
 
     Raises:
         ConfigurationError: The locks are not stored in memory.

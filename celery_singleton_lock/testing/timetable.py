@@ -1,4 +1,4 @@
-"""Eager calls that wait for a test's ``let_time_pass``: debounced calls, and retries that back off.
+"""Eager calls that wait in a test: debounced calls, retries that back off, and ``queued`` calls.
 
 Celery runs an eager call at once, whatever its countdown. Then a burst would have a run for each
 call, and the retry of ``back_off()`` would find the lock paused by its own first attempt.
@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any
+from unittest.mock import patch
 
 from celery import states, uuid
 
@@ -25,6 +26,7 @@ from ..errors import StoreError
 from ..escaping import escape
 from ..locking.stores.base import Claimant, DelayedCall
 from ..locking.stores.memory import MemoryStore
+from ..messages.headers import DUE, read_reserved_key
 from ..publishing.reservations import seconds_until
 from ..signals import lock_refused
 
@@ -55,8 +57,33 @@ class _Later(SingletonEagerResult):
     wait = get
 
 
+class _Shared(SingletonEagerResult):
+    """What the caller of a duplicate gets: the result of the first call, as it changes."""
+
+    is_duplicate = True
+    holder = None
+
+    def __init__(self, first: _Later) -> None:
+        self._first = first
+        self.id = first.id
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._first, name)
+
+    def ready(self) -> bool:
+        return self._first.ready()
+
+    def get(self, *args: Any, **kwargs: Any) -> Any:
+        return self._first.get(*args, **kwargs)
+
+    wait = get
+
+
 class Timetable:
     """The calls that are put off, by a clock that only the test moves. Times are in whole µs."""
+
+    #: Whether the test is in a block of ``queued()``.
+    is_queueing = False
 
     def __init__(self, store: MemoryStore) -> None:
         self.store, self._now, self._numbers = store, time.time_ns() // 1000, count()
@@ -65,6 +92,8 @@ class Timetable:
         #: A heap: when a call is due, its number, its task id, and what runs it.
         self._calls: list[tuple[int, int, str, Callable[[], Any]]] = []
         self._results: dict[str, _Later] = {}
+        #: What frees the reservations of the calls that are queued.
+        self._cancels: list[Callable[[], None]] = []
 
     def put_off(
         self,
@@ -82,18 +111,18 @@ class Timetable:
         if not options or AppLocks.of(task.app).store is not self.store:
             return None
         task_id, is_retry = message.get("task_id") or uuid(), bool(message.get("retries"))
-        # Not for on_conflict="debounce" alone: tests rely on such calls running at once.
-        is_debounced = options.lock_debounce or options.lock_debounce_max_wait
-        if not (self._has_backed_off(task, task_id) if is_retry else is_debounced):
-            return None
-        seconds = seconds_until(task.app, message.get("eta"), message.get("countdown"))
         headers = message.get("headers")
-        if not seconds or (not is_retry and options.lacks_headers(headers)):
+        if not is_retry and options.lacks_headers(headers):
             return None  # a library may add the header, and later it could be another tenant's
+        seconds = self._delay(task, task_id, message)
+        if not (seconds or self.is_queueing):
+            return None
         number, due_at = next(self._numbers), self._now + round(seconds * 1_000_000)
         at_once = {**message, "task_id": task_id, "countdown": None, "eta": None}
+        if headers and DUE in headers:  # it has to grow older with the records in the store
+            at_once["headers"] = {**headers, DUE: headers[DUE] - (due_at - self._now)}
         run: Callable[[], Any] = partial(apply, **at_once)
-        if not is_retry:
+        if seconds and not is_retry:
             key = options.key(AppLocks.of(task.app).address.key_prefix, args, kwargs, headers)
             claimant = Claimant(task_id, socket.gethostname(), os.getpid())
             times = seconds, seconds, options.lock_debounce_max_wait
@@ -101,12 +130,31 @@ class Timetable:
             if message.get("expires") is None:
                 self._bursts.note_delayed(call)
             run = partial(self._run_unless_replaced, task, call, run)
+        if reserved := read_reserved_key(headers):
+            self._cancels.append(partial(AppLocks.of(task.app).cancel, reserved, task_id))
         heapq.heappush(self._calls, (due_at, number, task_id, run))
         later = _Later(task_id, None, states.RETRY if is_retry else states.PENDING)
         later.await_turn = lambda: self._pass_until(due_at)
         result = self._results.setdefault(task_id, later)  # the caller has that of the first try
         result.__dict__.update(vars(later))
         return result
+
+    def _delay(self, task: Any, task_id: str, message: Mapping[str, Any]) -> float:
+        """The countdown of a debounced call, or of a retry that backs off. Others have none."""
+        options = task._singleton_options
+        if message.get("retries"):
+            is_delayed = self._has_backed_off(task, task_id)
+        else:
+            # Not for on_conflict="debounce" alone: tests rely on such calls running at once.
+            is_delayed = options.lock_debounce or options.lock_debounce_max_wait
+        if not is_delayed:
+            return 0.0
+        return seconds_until(task.app, message.get("eta"), message.get("countdown"))
+
+    def shared_result(self, task_id: str) -> _Shared | None:
+        """The result for a duplicate of this call; ``None`` unless the call is put off."""
+        first = self._results.get(task_id)
+        return _Shared(first) if first else None
 
     def let_pass(self, seconds: float) -> None:
         """Age the locks, and run each call at the moment when it is due."""
@@ -117,11 +165,15 @@ class Timetable:
         self._calls.clear()
 
     def _pass_until(self, moment: int) -> None:
+        # All queued calls run now, and an eager one cannot wait for a later one's reservation.
+        while self._cancels:
+            self._cancels.pop()()
         while self._calls and self._calls[0][0] <= moment:
             due_at, _, task_id, run = heapq.heappop(self._calls)
             self._move_to(due_at)
             try:
-                outcome = run()
+                with patch.object(self, "is_queueing", False):  # or it would be put off again
+                    outcome = run()
             except Exception as error:  # with task_eager_propagates
                 self._end(SingletonEagerResult(task_id, error, states.FAILURE), task_id)
                 raise

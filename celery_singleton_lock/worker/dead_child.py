@@ -18,12 +18,14 @@ from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import bootsteps
 
 from ..app.events import emit, log_fields
+from ..app.hooks import lock_keys
 from ..app.locks import AppLocks
 from ..errors import Holder, StoreError
 from ..escaping import get_logger, task_id_str
 from ..forks import without_forks
 from ..internals import request_context
 from ..messages.copies import done_mark, has_a_copy_succeeded
+from ..messages.window import call_window, record_stored_success
 from ..options.lock_options import is_enabled
 from ..signals import lock_released
 from .databases import reopen_dropped_connections
@@ -75,6 +77,7 @@ def release_lock(request: Any, will_run_again: bool) -> None:
         is_done = has_a_copy_succeeded(task, request.id, delivery)
         if is_done:
             mark = done_mark(task, task_id_str(request.id), delivery, request.waiting, key)
+            _record_success(request, key)
     if mark:
         mark = mark._replace(is_needed=True)
     try:
@@ -94,6 +97,15 @@ def release_lock(request: Any, will_run_again: bool) -> None:
             request.id,
             extra=log_fields(request.name, request.id, key),
         )
+
+
+def _record_success(request: Any, key: str) -> None:
+    """With ``lock_duplicate_window``, keep equal calls from running too."""
+    key = lock_keys(request.app, key, request.message).named
+    headers = {**request.message.headers, **request.request_dict}
+    window = call_window(request.task, key, request.args, request.kwargs, headers, request.delivery)
+    if window:
+        record_stored_success(request.task, task_id_str(request.id), window)
 
 
 def _request_holder(request: Any, locks: AppLocks, key: str) -> Holder | None:

@@ -6,6 +6,7 @@ the lock beside the child, and ``on_failure`` releases it if the child was kille
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -24,19 +25,23 @@ from ..escaping import task_id_str
 from ..forks import without_forks
 from ..internals import pool_result, request_context
 from ..locking.child_lease import ChildLease
+from ..locking.keys import lock_of_call
 from ..locking.store_lease import new_owner_token
-from ..locking.stores.base import Claim, Mark, Place
+from ..locking.stores.base import Claim, Claimant, Mark, Place
 from ..locking.stores.terms import PLAIN
 from ..messages.broker import DELIVERY_COUNT_HEADERS
 from ..messages.delivery import DELIVERY, Delivery, read_urgency, running_consumer
 from ..messages.headers import (
+    DUE,
     HEADER,
     PINNED_KEY,
     TERMS,
     Waiting,
     read_pinned_key,
     read_reserved_key,
+    read_reserved_keys,
 )
+from ..messages.window import due_time
 from ..options.lock_options import LockOptions, ignores_result
 from ..state import consumer_state
 from .brokers.base import fetched_from
@@ -122,6 +127,8 @@ class SingletonRequest(ReportingRequest):
         key = self._message_key()
         self._owner_token = self._new_owner_token()
         self._delivery = self._new_delivery(message, kwargs.get("headers"), key)
+        if self.lock_options and self.lock_options.lock_duplicate_window:
+            self._note_due_time()
         self._pass_to_child()
         self._revoke_record = consumer and consumer_state(consumer).revoke_record
         if self._revoke_record:
@@ -167,6 +174,11 @@ class SingletonRequest(ReportingRequest):
             same_message_for=min(MAX_SAME_MESSAGE_WAIT, timeout / 3),
             has_crashed=task_id_str(self.id) in _crashed_task_ids,
         )
+
+    def _note_due_time(self) -> None:
+        """Add when the call is due to its request, and to its message in case that is moved."""
+        due = self._headers_with(DUE).get(DUE) or due_time(self.app, self._delivery)
+        self.request_dict[DUE] = self.message.headers[DUE] = due
 
     def _is_safe_to_copy(self) -> bool:
         """Whether something keeps a second delivery of the message from running too."""
@@ -432,8 +444,8 @@ class SingletonRequest(ReportingRequest):
         if options is None or locks is None:
             return
         headers = self._delivery.headers
-        reserved, waiting = read_reserved_key(headers), Waiting.from_headers(headers)
-        if reserved:
+        waiting = Waiting.from_headers(headers)
+        for reserved in read_reserved_keys(headers):
             locks.cancel(reserved, self.id, options.lock_min_hold_from_start)
         has_tried = is_retried or self.request_dict.get("retries")
         is_held = options.lock_on_retry == "hold" and has_tried
@@ -448,11 +460,25 @@ class SingletonRequest(ReportingRequest):
             locks.cancel(claim.key, self.id, options.lock_min_hold_from_start, place)
 
     def keep_lock_for_redelivery(self) -> None:
-        """Have the store keep the lock for the next delivery of the message."""
+        """Keep duplicates out of the queue until the next delivery of the message has started.
+
+        If that delivery may be parked, the lock must not be kept for it: no release would wake it,
+        and the whole line would stand still. Then the call gets its own reservation back.
+        """
         options, locks = self.lock_options, self._locks
         claim = self.lock_claim(locks) if locks else None
-        if options and locks and claim:
+        if not (options and locks and claim):
+            return
+        delivery = self._delivery
+        reserved = read_reserved_key(delivery.headers)
+        has_place = Waiting.from_headers(delivery.headers).place > 0
+        joins_line = options.on_conflict == "wait" and not self.may_have_its_lock
+        may_be_parked = delivery.key and delivery.can_be_parked and (has_place or joins_line)
+        if not may_be_parked:
             locks.store.hold(claim.key, claim.owner_token, options.lock_reservation_ttl)
+        elif reserved and lock_of_call(reserved):
+            call = Claimant(task_id_str(self.id), self.hostname, os.getpid(), self.call_fingerprint)
+            locks.store.reserve(reserved, call, options.lock_reservation_ttl)
 
 
 def _noting_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:

@@ -6,7 +6,7 @@ Celery itself ends a revoked run only when the run is due.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from celery.signals import task_unknown
@@ -15,7 +15,7 @@ from celery.worker import state as worker_state
 
 from ..app.locks import AppLocks
 from ..messages.delivery import running_consumer
-from ..messages.headers import read_reserved_key
+from ..messages.headers import read_reserved_keys
 from ..state import consumer_state
 from .databases import reopen_dropped_connections
 from .received import all_received, received
@@ -86,7 +86,8 @@ def _on_task_unknown(sender: Any, message: Any, **sent: Any) -> None:
 
     This happens while workers run two releases of the app.
     """
-    reserved = read_reserved_key(message.headers)
-    if reserved and isinstance(sent["id"], str):
+    if not isinstance(sent["id"], str):
+        return
+    for reserved in read_reserved_keys(message.headers):
         locks = AppLocks.of(sender.app)
-        locks.background.run(lambda: locks.cancel(reserved, sent["id"]))
+        locks.background.run(partial(locks.cancel, reserved, sent["id"]))

@@ -20,6 +20,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
+from box_office import box_office  # noqa: F401
 from celery_singleton_lock.locking.keys import probe_key
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url

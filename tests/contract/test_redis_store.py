@@ -30,7 +30,9 @@ from celery_singleton_lock.locking.stores.base import (
     ParkedRun,
     Place,
     Reserved,
+    Window,
 )
+from celery_singleton_lock.locking.stores.calls import QueuedCall
 from celery_singleton_lock.locking.stores.client import resp as wire
 from celery_singleton_lock.locking.stores.client.cluster import ClusterRoute
 from celery_singleton_lock.locking.stores.client.connections import NotConnectedError
@@ -260,10 +262,16 @@ UPDATE, RESERVED = (
 )
 HOLDER = Holder("a", "b", 1, 2.0, 3)
 FLOW = Workflow(KEY, "flow-a", "shop.buy", "a", 3, 2_000_000, 60.0, 60.0, generation=1)
+WINDOW = Window("singleton:{7}:succeeded:1:report:42:c1", 1, 2, True, 60.0)
+ATTEMPT = Attempt.of(ME, "m", 1.0)
+ATTEMPT.window = WINDOW
+QUEUED_CALL = QueuedCall(*ME)
+QUEUED_CALL.own_key = "singleton:{7}:first:1:report:42:c1"
+QUEUED_CALL.unfit_twin = "a"
 #: Script → a question for which the store has to give it all that its header names.
 ASKED = {
     redis_store.ACQUIRE: lambda store: store.acquire(
-        LockRequest(KEY, "a", 60.0, Attempt.of(ME, "m", 1.0), PLACE, RESERVED, UPDATE, MARK)
+        LockRequest(KEY, "a", 60.0, ATTEMPT, PLACE, RESERVED, UPDATE, MARK)
     ),
     redis_store.RENEW: lambda store: store.renew(KEY, "a", 60.0),
     redis_store.RENEW_SEAT: lambda store: store.renew(KEY, "2.a", 60.0),
@@ -271,7 +279,9 @@ ASKED = {
     redis_store.RELEASE: lambda store: store.release(KEY, "a", 1.0, True, MARK),
     redis_store.line.DECLINE: lambda store: store.decline(KEY, "a"),
     redis_store.HOLD: lambda store: store.hold(KEY, "a", 60.0),
-    redis_store.RESERVE: lambda store: store.reserve(KEY, ME, 60.0),
+    redis_store.RESERVE: lambda store: store.reserve(KEY, QUEUED_CALL, 60.0),
+    redis_store.RECORD_SUCCESS: lambda store: store.record_success(WINDOW, HOLDER),
+    redis_store.FIND_SUCCESS: lambda store: store.find_success(WINDOW),
     redis_store.checks.AGREE: lambda store: store.agree([KEY]),
     redis_store.line.PARK: lambda store: store.park_and_doze(
         [Parked(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")])]

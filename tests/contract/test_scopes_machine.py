@@ -7,6 +7,7 @@ same. What the model leaves open is who goes first of those that stand in line (
 
 from __future__ import annotations
 
+import math
 import sys
 from dataclasses import dataclass
 
@@ -85,6 +86,8 @@ class ScopeMachine(RuleBasedStateMachine):
         self.lock: Slot | None = None
         #: Beside the lock; always ``None`` where that is what is reserved.
         self.waiting: Slot | None = None
+        #: The call's own key, which is reserved if the other one is taken.
+        self.own: Slot | None = None
 
     # publishing ----------------------------------------------------------------------------------
 
@@ -109,9 +112,12 @@ class ScopeMachine(RuleBasedStateMachine):
             assert [delivery.task_id for delivery in published] == [result.id]
             assert published[0].is_reserved is not is_leaving
             self.queue += published
-            if not is_leaving:
-                life = countdown + RESERVATION_TTL
-                self._reserve(result.id, life if expires is None else min(life, expires))
+            assert published[0].has_own_key is is_leaving
+            life = min(countdown + RESERVATION_TTL, expires or math.inf)
+            if is_leaving:
+                self.own = Slot(result.id, self.fleet.now + life)
+            else:
+                self._reserve(result.id, life)
 
     @rule()
     def publish_what_somebody_waits_for(self):
@@ -161,6 +167,9 @@ class ScopeMachine(RuleBasedStateMachine):
             assert not has_begun
             assert not published
             self._cancel(delivery, ends_the_run=self._is_void(delivery))
+        elif self._has_successor(delivery):
+            assert not has_begun
+            assert not published
         elif has_begun:
             assert self.lock is None or self._is_kept_for(self.lock, run.task_id)
             assert not published
@@ -205,9 +214,10 @@ class ScopeMachine(RuleBasedStateMachine):
         assert run.does(order) is not is_thrown
         published = self.fleet.published()
         assert [delivery.task_id for delivery in published] == [run.task_id]
-        assert published[0].is_reserved
         self.queue += published
         self._reserve_retry(run, countdown + RESERVATION_TTL)
+        has_own_key = not self.is_lifetime and self._is_kept_for(self.own, run.task_id)
+        assert published[0].has_own_key if has_own_key else published[0].is_reserved
         if is_thrown:
             self.runs.remove(run)
             self._release_logged(run)
@@ -272,6 +282,7 @@ class ScopeMachine(RuleBasedStateMachine):
     @invariant()
     def redis_says_the_same(self):
         self._check_slot(self.fleet.lock_key, self.lock)
+        self._check_slot(self.fleet.own_key, self.own)
         if not self.is_lifetime:
             self._check_slot(self.fleet.reserved_key, self.waiting)
 
@@ -304,8 +315,21 @@ class ScopeMachine(RuleBasedStateMachine):
     # the model -----------------------------------------------------------------------------------
 
     def _is_covered(self):
+        return self._covering() is not None
+
+    def _covering(self):
         slot = self.lock if self.is_lifetime else self.waiting
-        return slot is not None and not self._is_leaving()
+        return slot if slot and not self._is_leaving() else self.own
+
+    def _has_successor(self, delivery):
+        """Whether a call that may be skipped has lost its own key to an equal call."""
+        may_be_skipped = self.is_lifetime and not delivery.is_known_as_redelivered
+        is_anothers = self.own and self.own.task_id != delivery.task_id
+        return may_be_skipped and delivery.has_own_key and is_anothers
+
+    def _free_own_key(self, delivery):
+        if delivery.has_own_key and self._is_kept_for(self.own, delivery.task_id):
+            self.own = None
 
     def _is_leaving(self):
         """Whether the lock is had by a run whose result is there: then a call counts (R5)."""
@@ -313,10 +337,11 @@ class ScopeMachine(RuleBasedStateMachine):
         return has_begun and self.fleet.is_finished(self.lock.task_id)
 
     def _is_a_duplicate(self, result, published):
-        slot = self.lock if self.is_lifetime else self.waiting
         assert published == []
         assert result.is_duplicate
-        assert result.id == result.holder.task_id == slot.task_id
+        assert result.id == result.holder.task_id
+        may_be_in_line = self.is_lifetime and not self.lock and self.fleet.is_anybody_in_line()
+        assert result.id == self._covering().task_id or may_be_in_line
 
     def _is_kept_for(self, slot, task_id):
         return slot is not None and slot.run is None and slot.task_id == task_id
@@ -339,12 +364,17 @@ class ScopeMachine(RuleBasedStateMachine):
         if self.is_lifetime:
             if self._has_lock(run):
                 self.lock.kept_for = ticks
+        elif self._is_kept_for(self.own, run.task_id):
+            self.own.until = self.fleet.now + ticks
         elif self.waiting is None or self.waiting.task_id == run.task_id:
             self._reserve(run.task_id, ticks)
+        elif self.own is None:
+            self.own = Slot(run.task_id, self.fleet.now + ticks)
 
     def _take_lock(self, run):
         self.lock = Slot(run.task_id, self.fleet.now + LOCK_TTL, run)
         self.runs.append(run)
+        self._free_own_key(run.delivery)
         if run.delivery.is_reserved and self._is_kept_for(self.waiting, run.task_id):
             self.waiting = None
 
@@ -354,12 +384,16 @@ class ScopeMachine(RuleBasedStateMachine):
         if self.is_lifetime and not delivery.is_promised and not is_with_itself:
             assert published == []
             assert self.fleet.is_finished(task_id)
+            self._free_own_key(delivery)
             return
         assert [delivery.task_id for delivery in published] == [task_id]
         assert published[0].is_reserved is delivery.is_reserved
         self.queue += published
+        until = min(self.fleet.now + RESERVATION_TTL, delivery.expires_at or math.inf)
         if delivery.is_reserved and self._is_kept_for(self.waiting, task_id):
-            self.waiting.until = self.fleet.now + RESERVATION_TTL
+            self.waiting.until = until
+        if delivery.has_own_key and self._is_kept_for(self.own, task_id) and not self.is_lifetime:
+            self.own.until = until
 
     def _release_logged(self, run):
         if not self._has_lock(run):
@@ -373,6 +407,7 @@ class ScopeMachine(RuleBasedStateMachine):
         If the run was revoked or has expired, so will its copies and retries be. A worker that
         knows the task then also frees what is kept for that id, in its queue or for a lifetime.
         """
+        self._free_own_key(delivery)
         is_kept = ends_the_run and (delivery.stands_in_line or self.is_lifetime)
         is_lock_cancelled = is_kept or (self.is_lifetime and delivery.is_reserved)
         if is_lock_cancelled and self._is_kept_for(self.lock, delivery.task_id):
@@ -384,6 +419,7 @@ class ScopeMachine(RuleBasedStateMachine):
         renewed = [run for run in self.runs if run.is_renewed]
         self.fleet.pass_tick(renewed)
         self.lock, self.waiting = self._unless_over(self.lock), self._unless_over(self.waiting)
+        self.own = self._unless_over(self.own)
         if self.lock is not None and self.lock.run in renewed:
             self.lock.until = self.fleet.now + LOCK_TTL
 

@@ -299,6 +299,8 @@ def each_call_succeeds_unless_it_gives_way_or_is_revoked(it):
         may_be_revoked = call.id == it.revoked or (
             NEWEST_WINS & {*call.features} and call != it.last
         )
+        if "window" in it.pair:
+            may_be_revoked = True  # its own promise says which calls are
         if it.ended[call.id][0] not in (states.SUCCESS, may_be_revoked and states.REVOKED):
             yield call, it.ended[call.id]
 
@@ -396,6 +398,16 @@ def duplicates_are_not_published(it):
     yield from [call for call in sent if call.id != it.revoked][most:] if most < math.inf else ()
 
 
+@promise("window")
+def one_call_succeeds_and_all_others_name_it(it):
+    """A call that replaces itself records nothing, but the replacements are equal calls too."""
+    ended = {call.id: it.ended[call.id] for call in (*it.calls, it.last) if call.id != it.revoked}
+    succeeded = [task_id for task_id, (state, _) in ended.items() if state == states.SUCCESS]
+    named = {error.holder.task_id for state, error in ended.values() if state != states.SUCCESS}
+    if len(succeeded) != 1 or named != {*succeeded}:
+        yield succeeded, named
+
+
 @promise("revoke")
 def a_revoked_call_does_not_start(it):
     yield from (body for body in it.bodies if body.call == it.revoked)
@@ -409,6 +421,8 @@ def an_urgent_call_starts_before_those_that_waited_when_it_came(it):
     Then the scenario only shows that the urgent call was first in line.
     """
     calls = list(dict.fromkeys(body.call for body in it.bodies))
+    if "window" in it.pair and it.urgent not in calls:
+        return  # it was first in line, and then a duplicate
     if "join" not in it.pair and ("limit" not in it.pair or "override" in it.pair):
         yield from calls[1 : calls.index(it.urgent)]
 

@@ -127,7 +127,7 @@ def test_ported_once_unlock_before_run_with_keys_loses_no_call(delay, history, l
 
     others = [delay(unlock_before_run_by_a, label, b) for b in (2, 3, 3)]
 
-    assert [result.is_duplicate for result in others] == [False, False, False]
+    assert [result.is_duplicate for result in others] == [False, False, True]
     open_gate(label)
     assert [result.get(timeout=DEADLINE) for result in (first, *others)] == [1, 2, 3, 3]
 

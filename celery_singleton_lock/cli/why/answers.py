@@ -11,6 +11,7 @@ from celery import states
 
 from ...app.commands import celery_command
 from ...errors import Holder, LeaseLostError, LockHeldError
+from ...locking.keys import lock_of_call
 from ...locking.stores.base import Waiter
 from ...locking.stores.workflows import Step
 from ...options.policies import POLICIES
@@ -106,6 +107,8 @@ def has_lock(status: LockSnapshot, who: Holder, seconds: float, finding: str) ->
     elif who.state == "reserved":
         head = f"The task was published {since} ago and has not started yet"
         details = (f"{lock} is reserved for it for another {left}",)
+        if lock_of_call(status.key):
+            details = (f"It needs the lock {lock}, and equal calls are dropped for another {left}",)
     else:
         what = f"a seat of {lock}" if status.is_shared else lock
         head = f"The task has run, and {what} stays locked for another {left}"
@@ -146,12 +149,25 @@ def step_not_found(step: Step, can_read_queues: bool, can_ask: bool) -> Answer:
 
 def message_is_lost(status: LockSnapshot) -> str:
     """About a run for which a lock is reserved, and whose message is nowhere."""
-    return lines(
-        "Its message is lost: it is not in any queue or on any worker",
-        suggest(
-            "To release the lock so that you can call the task again", "release", short(status.key)
-        ),
+    fact = "Its message is lost: it is not in any queue or on any worker"
+    if lock_of_call(status.key):
+        return lines(fact, _how_to_run_again(status.holders[0]))
+    purpose = "To release the lock so that you can call the task again"
+    return lines(fact, suggest(purpose, "release", short(status.key)))
+
+
+def _how_to_run_again(run: Holder) -> str:
+    return suggest("To let the next equal call run", "release", run.task_id)
+
+
+def succeeded(run: Holder) -> Answer:
+    """The answer for a run without a stored result, whose success the lock store has recorded."""
+    text = with_details(
+        f"The task finished with state {states.SUCCESS}",
+        "Equal calls within its lock_duplicate_window do not run",
+        _how_to_run_again(run),
     )
+    return Answer("ended", text, {"result": states.SUCCESS})
 
 
 def place_in_line(status: LockSnapshot, waiter: Waiter, number: int) -> str:
@@ -192,13 +208,17 @@ def ended(state: str, value: Any) -> Answer:
         )
         if value.holder and value.holder.state == "rate_limited":
             why = f" because its rate limit was reached ({value.holder.worker})"
+        advice = ""
+        if value.holder and value.holder.state == "succeeded":
+            why = f" because an equal call had already {value.holder.how_held()}"
+            advice = _how_to_run_again(value.holder)
         for policy in POLICIES.values():
             if because := policy.explain_ending(value):
                 why = f" because {because}"
         if why.startswith(" because it was interrupted"):  # it has run, unlike a skipped task
             outcome, why = "The task", why.removeprefix(" because it")
         reason = re.search(r" \(([^()]*)\)$", value.message)  # "... (the policy's reason)"
-        text = with_details(outcome + why, f"Reason: {reason[1]}" if reason else "")
+        text = with_details(outcome + why, f"Reason: {reason[1]}" if reason else "", advice)
         more = {"holder": value.holder and vars(value.holder)}
         return Answer("skipped" if state == states.REVOKED else "failed", text, more)
     raised = f" ({type(value).__name__})" if state == states.FAILURE else ""

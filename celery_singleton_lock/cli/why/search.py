@@ -13,10 +13,12 @@ from celery.exceptions import CeleryCommandException
 
 from ...errors import Holder, KeyDerivationError
 from ...inspection import Locks
+from ...locking.keys import is_success_key
 from ...options.policies import POLICIES
 from ...views import LockSnapshot, all_snapshots, lock_snapshot, with_limits
 from ...worker.backlog.survey import waiting_in_backlogs
 from ...worker.startup_warnings import tasks_that_lock
+from ..calls import call_entries
 from ..common import UNAVAILABLE, command_error
 from ..layout import lines, remedy, singleton_command, with_details
 from ..liveness import DEAD, SILENT, RunStates, is_alive
@@ -38,6 +40,7 @@ from .answers import (
     not_in_store,
     queued,
     step_not_found,
+    succeeded,
     unfinished,
     with_outlook,
 )
@@ -73,7 +76,17 @@ class Search:
             # read again, so that all other answers are newer than its answer.
             time.sleep(RECHECK_AFTER)
             answer = self._search()
-        return self._with_workflows(answer or self._as_unfinished())
+        return self._with_workflows(answer or self._in_call_entries() or self._as_unfinished())
+
+    def _in_call_entries(self) -> Answer | None:
+        """The answer for a run that is known only by its own reservation, or by its success."""
+        for status in call_entries(self._app):
+            (who,) = status.holders
+            self._run.ids_in_store.append(who.task_id)
+            if not self._run.is_meant(who.task_id):
+                continue
+            return succeeded(who) if is_success_key(status.key) else self._as_holder(status, who)
+        return None
 
     def _as_unfinished(self) -> Answer | None:
         """The answer for a run that has started, by the result backend, and is nowhere now."""

@@ -30,6 +30,24 @@ class Claimant(NamedTuple):
     call: str = ""
 
 
+class Window(NamedTuple):
+    """Which successes of equal calls make a call a duplicate, for ``lock_duplicate_window``.
+
+    Attributes:
+        key: Where the successes of this call are recorded.
+        due_us: When the call was due, in µs since the epoch.
+        length_us: A success covers the call if their due times are less than this apart.
+        covers_older: Whether a success also covers each call that was due before its run started.
+        recorded_for: Seconds for which the record lives after a success of this call.
+    """
+
+    key: str
+    due_us: int
+    length_us: int
+    covers_older: bool
+    recorded_for: float
+
+
 class Attempt(Claimant):
     """A claimant that also says which call it belongs to, because callers may reuse a task id.
 
@@ -43,10 +61,12 @@ class Attempt(Claimant):
         message: Identifies its message, or is :data:`CONTINUED` for a retry or a replacement.
         period: Its minimum hold in seconds. If it takes a kept lock after that time is over, its
             ``since`` is now, so that a new period begins.
+        window: Our own stores refuse the lock if a success is recorded that covers the call.
     """
 
     message: str
     period: float
+    window: Window | None = None
 
     @classmethod
     def of(cls, claimant: Claimant, message: str, period: float) -> Attempt:
@@ -276,6 +296,7 @@ class Reservation(NamedTuple):
         is_sure: Whether the holder will run: its message does not expire. True if it did not say.
         kept_since: If the lock is kept for a run that is in its queue: since when, in seconds since
             the epoch by the store's clock. Else 0.0.
+        key: The key that the answer is about, if the store had two to choose from; else empty.
     """
 
     is_reserved: bool
@@ -286,6 +307,7 @@ class Reservation(NamedTuple):
     is_stored: bool = True
     is_sure: bool = True
     kept_since: float = 0.0
+    key: str = ""
 
 
 class Acquisition(NamedTuple):
@@ -313,7 +335,8 @@ class Acquisition(NamedTuple):
         is_superseded: Whether the lock was refused because a newer run has had it. ``holder`` is
             that newer run.
         is_done: Whether the lock was refused because a copy of the run's message has succeeded
-            already. The asking run has left the line, and all other fields are unset.
+            already. The asking run has left the line, and all other fields are unset. If it was an
+            equal call within the run's window, ``holder`` names it, with the state "succeeded".
         is_paused: Whether the lock was refused because an operator has paused it; see
             :meth:`LockStore.pause`.
         kept_since: If the lock is kept for a run in its queue: since when, in seconds since the

@@ -24,6 +24,7 @@ from ...app.hooks import app_hooks, lock_keys
 from ...app.locks import AppLocks
 from ...errors import SingletonError
 from ...escaping import get_logger
+from ...locking.keys import lock_of_call
 from ...locking.stores.base import Place
 from ...locking.stores.terms import HEAD_START, urgency_in
 from ...messages.delivery import Delivery, publish_time, read_message_id, read_urgency
@@ -144,7 +145,8 @@ class Overflow:
         headers, consumer = message.headers, self._consumer
         try:
             name = headers["task"]
-            is_plain = not (headers.get("eta") or RESERVED in headers or fetched_from(message))
+            may_have_its_lock = RESERVED in headers and not lock_of_call(headers[RESERVED])
+            is_plain = not (headers.get("eta") or may_have_its_lock or fetched_from(message))
             if message.acknowledged or not is_plain or headers["id"] in state.revoked:
                 return None
             options = consumer.app.tasks[name]._singleton_options

@@ -25,7 +25,7 @@ from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body import conflict as contender
 from celery_singleton_lock.body import run as run_module
-from celery_singleton_lock.locking.keys import sibling_key
+from celery_singleton_lock.locking.keys import first_call_key, lock_of_call, sibling_key
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.messages.delivery import note_consumer
 from celery_singleton_lock.messages.headers import HEADER as WAITING
@@ -46,7 +46,7 @@ LONGEST_ANSWER = 20.0
 
 #: Makes a tick pass for the keys that match ARGV[1].
 #:
-#: ARGV[2] is a tick in ms, ARGV[3] and ARGV[4] are the keys of lock and reservation: what they
+#: ARGV[2] is a tick in ms, ARGV[3] to ARGV[5] are the keys of lock and reservations: what they
 #: have left is brought back to whole ticks, so that real time does not add up. The sets of a line
 #: are forgotten with the last of its places, as in real time, where they live for longer.
 PASS_TICK = """
@@ -54,7 +54,7 @@ local tick = tonumber(ARGV[2])
 local sets, is_anybody_in_line = {}, false
 for _, key in ipairs(redis.call("KEYS", ARGV[1])) do
   local kind, left = redis.call("TYPE", key).ok, redis.call("PTTL", key) - tick
-  if key == ARGV[3] or key == ARGV[4] then
+  if key == ARGV[3] or key == ARGV[4] or key == ARGV[5] then
     left = math.floor(left / tick + 0.5) * tick
   end
   if kind == "zset" then
@@ -109,8 +109,13 @@ class Delivery:
 
     @property
     def is_reserved(self) -> bool:
-        """Whether it says that something was reserved for it."""
-        return reservations.RESERVED in self.message.headers
+        """Whether it says that it has the lock's reservation."""
+        return reservations.RESERVED in self.message.headers and not self.has_own_key
+
+    @property
+    def has_own_key(self) -> bool:
+        """Whether it says that the call's own key was reserved for it instead."""
+        return bool(lock_of_call(self.message.headers.get(reservations.RESERVED)))
 
     @property
     def is_known_as_redelivered(self) -> bool:
@@ -235,6 +240,7 @@ class Fleet:
         options = self.task._singleton_options
         self.lock_key = options.key(self.locks.address.key_prefix, (self.number,), {})
         self.reserved_key = reservations.reserved_key(options, self.lock_key)
+        self.own_key = first_call_key(self.lock_key, options.call_digest((self.number,), {}))
 
     def close(self) -> None:
         """Give connections back."""
@@ -269,7 +275,8 @@ class Fleet:
         self.now += 1
         _, _, name = self.lock_key.partition("}:")
         pattern = f"*{name}*"
-        self._pass_tick(args=[pattern, round(TICK * 1000), self.lock_key, self.reserved_key])
+        keys = self.lock_key, self.reserved_key, self.own_key
+        self._pass_tick(args=[pattern, round(TICK * 1000), *keys])
         for run in runs:
             self.locks.store.renew(self.lock_key, run.owner_token, LOCK_TTL * TICK)
 

@@ -117,6 +117,8 @@ if imported().has_priorities:
     TASKS["ship"] = {"lock_order": "priority"}
 if imported().has_lock_headers:
     TASKS["bill"] = {**TASKS["index"], "lock_headers": "tenant"}
+if imported().has_call_entries:
+    TASKS["order"] = {**TASKS["once"], "on_conflict": "wait", "lock_duplicate_window": 600}
 
 
 class Shop:
@@ -547,6 +549,28 @@ def _of_revokes(shop: Shop) -> dict[str, Any]:
     return {key: dict(shop.locks.zrange(key, 0, -1, withscores=True))}
 
 
+def _of_repeats(shop: Shop) -> dict[str, Any]:
+    """A call that reserves its own key, the record of its success, and a repeat of it."""
+
+    def entries(kind: str) -> dict[str, Any]:
+        return {key: sorted(shop.locks.hkeys(key)) for key in shop.locks.keys(f"*:{kind}:*")}
+
+    with shop.tasks["order"].lock("anvil"):
+        first = shop.call("the first", "order", "anvil")
+        wait_until(lambda: len(shop.messages_of(first)) > 1, "it was requeued")
+        reserved = entries("first")
+    GATE.set()
+    first.get(timeout=DEADLINE)
+    shop.await_lock("order", is_held=False)
+    GATE.clear()
+    return {
+        "messages": shop.messages_of(first)[1:2],
+        "reserved": reserved,
+        "succeeded": entries("succeeded"),
+        "skipped": shop.outcome_of(shop.call("the repeat", "order", "anvil")),
+    }
+
+
 def _of_setups(shop: Shop) -> dict[str, Any]:
     """The fields in which a worker tells ``doctor`` what it has. Their values are the machine's."""
     setup = shop.ask(probe=shop.tasks["buy"].lock("anvil").key)["setup"]
@@ -582,6 +606,8 @@ if imported().has_lock_headers:
     SCENES["lock headers"] = _of_lock_headers
 if imported().records_revokes:
     SCENES["revokes"] = _of_revokes
+if imported().has_call_entries:
+    SCENES["repeats"] = _of_repeats
 if imported().reports_setup:
     SCENES["setups"] = _of_setups
 SCENES["chords"] = _of_chords  # the last one, because it leaves runs behind

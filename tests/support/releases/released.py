@@ -67,6 +67,8 @@ class Release(NamedTuple):
     has_priorities = _since("0.3.0")
     has_lock_headers = _since("0.3.0")
     records_revokes = _since("0.3.0")
+    #: Whether a single call can have a reservation and a record of its successes.
+    has_call_entries = _since("0.4.0")
 
     @property
     def messages(self) -> str:

@@ -75,7 +75,7 @@ SECTIONS = {
         "Import these from `celery_singleton_lock.testing`. "
         "[Test your tasks](../how-to/test-your-tasks.md) has examples.",
         {
-            "testing/staging": "fresh_locks settings held store_away lose let_time_pass",
+            "testing/staging": "fresh_locks settings held queued store_away lose let_time_pass",
             "testing/asserting": "assert_duplicate assert_not_run assert_free",
         },
     ),

@@ -51,6 +51,7 @@ FEATURES: dict[str, dict[str, Any]] = {
     "priority": {"lock_order": "priority"},
     "headers": {"lock_headers": "tenant"},
     "async lock": {},
+    "window": {"lock_duplicate_window": 3600},
 }
 NEWEST_WINS = {"debounce", "rerun", "interrupt"}
 #: With these, one run does the work of several calls.
@@ -65,6 +66,8 @@ REFUSED = {
     "one_in_total": NEWEST_WINS,
     "interrupt": {"minimum hold"},
     "priority": MERGING - {"join"},
+    "window": {*MERGING, "limit", "override", "rate", "workflow", "minimum hold"}
+    - {"one_in_total"},
 }
 
 

@@ -128,3 +128,17 @@ REFUSE_ONCE = {
     )(_hold)
     for refusal in (PermissionError("not today"), Ignore(), Reject("not today"))
 }
+
+
+def _order(self, label, number):
+    _hold(self, label)
+    return number
+
+
+#: Scope → a task whose calls share the lock of their label, and wait in its line.
+ORDERS = {
+    scope: by_label(name=f"scope_tasks.{scope}", lock_scope=scope, on_conflict="wait", **late)(
+        _order
+    )
+    for scope in ("one_in_total", "one_queued_one_running")
+}

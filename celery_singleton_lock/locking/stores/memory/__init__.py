@@ -16,7 +16,7 @@ from typing import Any
 
 from ....errors import Holder
 from ....mutexes import new_mutex
-from ...keys import lock_told_by
+from ...keys import lock_of_call, lock_told_by
 from ..base import (
     Acquisition,
     Claim,
@@ -29,7 +29,9 @@ from ..base import (
     Reservation,
     Seat,
     Waiter,
+    Window,
 )
+from ..calls import KnowsCalls
 from ..limits import ChangesLimits, Kind, Limits, Override
 from ..operations import Operation, Record, RunsOperations
 from ..terms import seats_in
@@ -42,6 +44,7 @@ from .history import History
 from .lines import Lines
 from .reserve import Reserver
 from .steps import Workflows
+from .successes import add_success, covering_success
 from .wakeups import Wakeups
 
 #: Minimum seconds between two sweeps. The more entries there are, the longer the gap, so that
@@ -50,7 +53,7 @@ SWEEP_EVERY = 1.0
 SWEPT_PER_SECOND = 100_000
 
 
-class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
+class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows, KnowsCalls):
     """A store for one process.
 
     Args:
@@ -219,6 +222,21 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
     ) -> bool:
         with self._mutex:
             return self._reserver.cancel(key, task_id, at_least_for, place)
+
+    # --- a call's own entries ---
+
+    def record_success(self, window: Window, run: Holder) -> None:
+        with self._mutex:
+            add_success(self._entries, window, run, self._clock())
+
+    def find_success(self, window: Window) -> Holder | None:
+        with self._mutex:
+            return covering_success(self._entries, window)
+
+    def call_keys(self, prefix: str) -> Iterator[str]:
+        with self._mutex:
+            keys = list(self._entries.by_key)
+        return (key for key in keys if key.startswith(prefix + "{") and lock_of_call(key))
 
     # --- workflow ---
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from ....errors import Holder
 from ..base import (
     NEWEST_LIVES,
     NO_HOLDER,
@@ -14,7 +15,6 @@ from ..base import (
     Attempt,
     Generation,
     LockRequest,
-    Mark,
     is_same_call,
 )
 from ..terms import seats_in
@@ -23,6 +23,7 @@ from .entries import NOBODY, Entries, Entry, as_holder, is_newer, is_with_itself
 from .hand_over import HandOver
 from .history import History
 from .lines import Lines
+from .successes import covering_success
 
 
 @dataclass
@@ -42,7 +43,9 @@ class Acquirer:
 
         The run's reservation is deleted if it gets the lock, and prolonged if it is refused.
         """
-        key, is_plain = request.key, not any(request[5:])  # no reservation, generation or mark
+        key = request.key
+        # No reservation, generation, mark or window.
+        is_plain = not (any(request[5:]) or isinstance(request.claimant, Attempt))
         is_in_use = key in self._entries.by_key or key in self._lines.by_key
         refusal = partial(self._admission.refusal, key, request.owner_token)
         if is_plain and not is_in_use and not refusal():  # the usual case
@@ -54,8 +57,9 @@ class Acquirer:
         elif own and is_started_again and self._admission.rate_wait(key, request.owner_token):
             self._hand_over.free(key, own)  # it needs another start
         request = self._as_of_now(request)
-        if request.mark and self._is_done(request, request.mark):
-            return Acquisition(False, NO_HOLDER, is_done=True)
+        if success := self._done_by(request):
+            self._withdraw(key, request.owner_token)
+            return Acquisition(False, success, is_done=True)
         answer = self._take_or_refuse(request)
         if not (answer.is_acquired or answer.is_paused):
             answer = answer._replace(pause=self._admission.find_pause(key))
@@ -80,21 +84,23 @@ class Acquirer:
             generation = generation._replace(number=now_us)
         return request._replace(place=self._lines.own_place(request), generation=generation)
 
-    def _is_done(self, request: LockRequest, mark: Mark) -> bool:
-        """Whether a copy of the run's message has succeeded.
+    def _done_by(self, request: LockRequest) -> Holder | None:
+        """The equal call that has done the run's work, or ``NO_HOLDER`` if a copy of it has."""
+        claimant = request.claimant
+        if self._entries.held_by(request.key, request.owner_token):
+            return None
+        if request.mark and self._history.marks.get(request.mark.key, 0.0) > self._clock():
+            return NO_HOLDER
+        if isinstance(claimant, Attempt) and claimant.window:
+            return covering_success(self._entries, claimant.window)
+        return None
 
-        If so, the run leaves the line, and a lock that was handed to it goes to the next run.
-        """
-        key, owner_token = request.key, request.owner_token
-        held = self._entries.of_owner(key, owner_token)
-        is_ours = held is not None and held.owner_token == owner_token
-        if is_ours or self._history.marks.get(mark.key, 0.0) <= self._clock():
-            return False
+    def _withdraw(self, key: str, owner_token: str) -> None:
+        """Have a run leave the line. A lock that was handed to it goes to the next run."""
         self._lines.leave(key, owner_token)
-        if held is not None and held.heir == owner_token:
-            self._hand_over.free(key, held)
+        if handed := self._entries.of_owner(key, owner_token):
+            self._hand_over.free(key, handed)
         self._hand_over.settle_seats(key)
-        return True
 
     def _take_or_refuse(self, request: LockRequest) -> Acquisition:
         """Take the lock if it is the asking run's turn. Else join its line."""

@@ -62,6 +62,8 @@ class Entry:
     announced_to: str = ""
     #: The message of the :class:`Attempt` that has taken the entry; empty for a plain claimant.
     message: str = ""
+    #: Of a record of successes: when each call was due in µs, and its run; the last one first.
+    successes: Sequence[tuple[int, Holder]] = ()
 
     @property
     def limit(self) -> int:
@@ -131,6 +133,10 @@ class Entry:
             self.expires_at -= seconds
         for seat in self.seats:
             seat.grow_older(seconds)
+        self.successes = [
+            (due_us - round(seconds * 1_000_000), replace(run, since=run.since - seconds))
+            for due_us, run in self.successes
+        ]
 
     def note_as_next(self, claimant: Claimant, generation: Generation, now: float) -> bool:
         """Have the lock go to this run next, unless a newer run of its task waits for it.

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from ....errors import Holder
 from ..base import UNSTORED, UNSURE, Claimant, Place, Reservation, is_same_call
+from ..calls import QueuedCall
 from .entries import NOBODY, Entries, Entry, as_holder, min_hold_left
 from .hand_over import HandOver
 from .lines import Lines
@@ -26,25 +27,52 @@ class Reserver:
 
         A run that waits in line comes first. Asking again with the same task id renews the time.
         """
+        if isinstance(claimant, QueuedCall) and claimant.own_key:
+            key = self._choose_key(key, claimant)
+            return self._reserve(key, claimant, seconds)._replace(key=key)
+        return self._reserve(key, claimant, seconds)
+
+    def _choose_key(self, key: str, call: QueuedCall) -> str:
+        """The key to reserve, or to be refused: the lock's, or the call's own."""
+        for own in (call.own_key, key):
+            if self._entries.kept_for(own, call.task_id):
+                return own
+        if refusal := self._refusal(key, call):
+            is_fit = refusal.holder.task_id not in ("", call.unfit_holder)
+            is_covered = refusal.is_same_call or call.yields_to_any
+            return key if is_fit and is_covered else call.own_key
+        twin = self._entries.lock(call.own_key)
+        return call.own_key if twin and twin.holder.task_id != call.unfit_twin else key
+
+    def _reserve(self, key: str, claimant: Claimant, seconds: float) -> Reservation:
+        if refusal := self._refusal(key, claimant):
+            return refusal
         now = self._clock()
+        held = self._entries.lock(key)
+        if held is None:
+            _, is_anybody_queued = self._lines.next_in_line(key)
+            self._lines.count_served(key, is_anybody_queued)
+            held = self._entries.add(key, Entry(NOBODY, now, as_holder(claimant, now, 0)))
+        held.hold = seconds
+        held.expires_at = now + seconds
+        held.call = claimant.call
+        return Reservation(True, held.holder, is_same_call=True)
+
+    def _refusal(self, key: str, claimant: Claimant) -> Reservation | None:
+        """The answer if the key is another run's. A free lock goes to the first run in line."""
         held = self._entries.lock(key)
         if held is None:
             ahead, is_anybody_queued = self._lines.next_in_line(key)
             if ahead is None:
-                self._lines.count_served(key, is_anybody_queued)
-                held = Entry(NOBODY, now, as_holder(claimant, now, 0), call=claimant.call)
-                self._entries.by_key[key] = held
-            elif self._hand_over.may_hand_to(key, ahead):
-                held = self._hand_over.hand_to(key, ahead, is_anybody_queued)
-            else:
-                return _refusal(claimant, ahead.holder, ahead.claimant.call)
+                return None
+            if not self._hand_over.may_hand_to(key, ahead):
+                return _naming(claimant, ahead.holder, ahead.claimant.call)
+            held = self._hand_over.hand_to(key, ahead, is_anybody_queued)
         if held.seats:
-            return _refusal(claimant, held.seats[0].holder, "")._replace(is_running=True)
+            return _naming(claimant, held.seats[0].holder, "")._replace(is_running=True)
         if held.is_kept and held.holder.task_id == claimant.task_id:
-            held.hold, held.expires_at, held.call = seconds, now + seconds, claimant.call
-            # Reserved; the holder is not running, and is this same call.
-            return Reservation(True, held.holder, False, True)
-        return _refusal(claimant, held.holder, held.call)._replace(
+            return None
+        return _naming(claimant, held.holder, held.call)._replace(
             is_running=held.owner_token != NOBODY, is_over=held.is_kept and not held.hold
         )
 
@@ -74,7 +102,7 @@ class Reserver:
         return True
 
 
-def _refusal(claimant: Claimant, holder: Holder, call: str) -> Reservation:
+def _naming(claimant: Claimant, holder: Holder, call: str) -> Reservation:
     """The answer to ``reserve`` if the lock is for ``holder``, whose call digest is ``call``."""
     return Reservation(
         False,

@@ -23,7 +23,9 @@ from ..base import (
     Mark,
     Place,
     Reservation,
+    Window,
 )
+from ..calls import QueuedCall
 from ..client.resp import Value
 from ..client.script_client import is_wrong_type
 from ..scripts import load_script
@@ -32,12 +34,14 @@ from .admin import RedisAdmin
 from .checks import RedisChecks
 from .features import RedisFeatures
 from .line import RedisLine
-from .replies import parse_acquisition, parse_reservation
+from .replies import parse_acquisition, parse_refusal, parse_reservation
 from .server import to_ms, to_ms_or_0
 
 ACQUIRE = load_script("acquire")
 CANCEL = load_script("cancel")
+FIND_SUCCESS = load_script("find_success")
 HOLD = load_script("hold")
+RECORD_SUCCESS = load_script("record_success")
 RELEASE = load_script("release")
 RENEW = load_script("renew")
 RENEW_SEAT = load_script("renew_seat")
@@ -117,16 +121,42 @@ class RedisStore(RedisLine, RedisAdmin, RedisFeatures, RedisChecks):
         The header of reserve.lua lists the fields of the answer.
         """
         task_id, worker, pid, call = claimant
-        answer = self._client.run(
-            RESERVE,
-            key,
-            own_task_id=task_id,
-            own_worker=worker,
-            own_pid=f"{pid:d}",
-            own_call=call,
-            keep_ms=to_ms(seconds),
+        named: dict[str, Value] = {
+            "own_task_id": task_id,
+            "own_worker": worker,
+            "own_pid": f"{pid:d}",
+            "own_call": call,
+            "keep_ms": to_ms(seconds),
+        }
+        keys = "", ""
+        if isinstance(claimant, QueuedCall) and claimant.own_key:
+            keys = key, claimant.own_key
+            named["own_key"] = claimant.own_key
+            if claimant.yields_to_any:
+                named["yields_to_any"] = "1"
+            if claimant.unfit_holder:
+                named["unfit_holder"] = claimant.unfit_holder
+            if claimant.unfit_twin:
+                named["unfit_twin"] = claimant.unfit_twin
+        return parse_reservation(self._client.run(RESERVE, key, **named), keys)
+
+    def record_success(self, window: Window, run: Holder) -> None:
+        self._client.run(
+            RECORD_SUCCESS,
+            window.key,
+            record=window.key,
+            own_task_id=run.task_id,
+            own_worker=run.worker,
+            own_pid=run.pid,
+            own_since_us=round(run.since * 1_000_000),
+            own_fencing=run.fencing_token,
+            own_due_us=window.due_us,
+            lives_ms=to_ms(window.recorded_for),
         )
-        return parse_reservation(answer)
+
+    def find_success(self, window: Window) -> Holder | None:
+        answer = self._client.run(FIND_SUCCESS, window.key, **_window_values(window))
+        return parse_refusal(answer).holder if answer else None
 
     def cancel(
         self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
@@ -195,6 +225,8 @@ def _acquire_values(request: LockRequest) -> dict[str, Value]:
         )
     if isinstance(claimant, Attempt):
         named["own_message"], named["period_ms"] = claimant.message, to_ms_or_0(claimant.period)
+        if claimant.window:
+            named.update(_window_values(claimant.window))
     if reserved:
         named["reserved"], named["keep_ms"] = reserved.key, to_ms(reserved.seconds)
     if generation:
@@ -203,6 +235,15 @@ def _acquire_values(request: LockRequest) -> dict[str, Value]:
         if generation.may_expire:
             named["may_expire"] = "1"
     return named
+
+
+def _window_values(window: Window) -> dict[str, Value]:
+    return {
+        "record": window.key,
+        "own_due_us": window.due_us,
+        "window_us": window.length_us,
+        "covers_older": "1" if window.covers_older else "",
+    }
 
 
 def _is_renewed(answer: Any) -> bool:

@@ -7,8 +7,9 @@ import re
 from collections.abc import Iterator, Sequence
 
 from ....errors import Holder
-from ...keys import lock_told_by
+from ...keys import lock_of_call, lock_told_by
 from ..base import LockStatus, Seat, Waiter
+from ..calls import KnowsCalls
 from ..limits import ChangesLimits, Kind, Limits, Override, kind_of
 from ..scripts import load_script
 from ..scripts.constants import SWEPT
@@ -30,7 +31,7 @@ RESUME = load_script("resume")
 STATUS = load_script("status")
 
 
-class RedisAdmin(RedisServer, ChangesLimits):
+class RedisAdmin(RedisServer, ChangesLimits, KnowsCalls):
     """The methods behind ``locks(app)`` and ``celery singleton``."""
 
     def status(self, key: str) -> LockStatus:
@@ -65,6 +66,11 @@ class RedisAdmin(RedisServer, ChangesLimits):
                 found = parse_status(key, answer)
                 if found.holder or found.waiting or found.pause or answer[-1]:
                     yield found
+
+    def call_keys(self, prefix: str) -> Iterator[str]:
+        """One round trip for :data:`LISTED` keys."""
+        for keys in self._keys(prefix):
+            yield from filter(lock_of_call, keys)
 
     def _keys(self, prefix: str) -> Iterator[list[str]]:
         """All keys with this prefix and a hash tag, from each server, some at a time."""

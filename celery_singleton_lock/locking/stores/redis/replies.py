@@ -40,6 +40,9 @@ def parse_acquisition(answer: str, request: LockRequest) -> Acquisition:
 def parse_refusal(answer: str, place: Place | None = None) -> Acquisition:
     """Parse a refusal of acquire.lua or admit.lua. ``place`` is what the run has asked for."""
     refusal = json.loads(answer)
+    if "success" in refusal:
+        success = replace(_holder(**refusal["success"]), state="succeeded")
+        return Acquisition(False, success, is_done=True)
     if "is_done" in refusal:
         return Acquisition(False, NO_HOLDER, is_done=True)
     if place and "number" in refusal:
@@ -75,9 +78,9 @@ def parse_refusal(answer: str, place: Place | None = None) -> Acquisition:
     )
 
 
-def parse_reservation(answer: str) -> Reservation:
-    """Parse the answer of reserve.lua."""
-    *numbers, id_length, worker_length, texts = answer.encode().split(b" ", 10)
+def parse_reservation(answer: str, keys: tuple[str, str]) -> Reservation:
+    """Parse the answer of reserve.lua. ``keys`` are those that it had to choose from."""
+    which, *numbers, id_length, worker_length, texts = answer.encode().split(b" ", 11)
     is_reserved, pid, since_us, fencing_token, is_running, is_same_call, is_over, kept_us = numbers
     id_end = int(id_length)
     worker_end = id_end + int(worker_length)
@@ -92,6 +95,7 @@ def parse_reservation(answer: str) -> Reservation:
         is_stored=UNSTORED not in call,
         is_sure=UNSURE not in call,
         kept_since=int(kept_us) / 1_000_000,
+        key=keys[int(which)],
     )
 
 

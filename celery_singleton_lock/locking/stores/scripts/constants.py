@@ -11,6 +11,7 @@ from ..base import (
     PLACE_LIVES,
     SERVED_LIVES,
 )
+from ..calls import MOST_SUCCESSES
 from ..terms import HEAD_START, MOST_STARTS
 from ..workflows import LONGEST_ASIDE, REMEMBERED_FOR, SEEN_FOR
 
@@ -39,6 +40,7 @@ CONSTANTS = {
     "SWEPT": SWEPT,
     "HEAD_START_US": HEAD_START,
     "MOST_STARTS": MOST_STARTS,
+    "MOST_SUCCESSES": MOST_SUCCESSES,
     "ANNOUNCED_MS": round(ANNOUNCED_WITHIN * 1000),
     "OLD_LINE_LIVES_MS": round(OLD_LINE_LIVES * 1000),
     "QUEUE_LIVES_MS": round(OLD_LINE_LIVES * 1000),  # no run dozes in its queue

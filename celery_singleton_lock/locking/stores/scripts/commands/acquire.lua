@@ -16,6 +16,7 @@
 -- KEYS  [mark]              exists if a copy of the run's message has succeeded
 -- KEYS  [reserved]          the run's reservation beside its lock
 -- KEYS  [newest]            hash: task name -> JSON: the newest of its runs that has had the lock
+-- KEYS  [record]            the successes of the run's call, if it has a duplicate window
 -- ARGV  own_token           owner token
 -- ARGV  ttl_ms              ttl in ms
 -- ARGV  own_task_id         task id of the asking run
@@ -34,11 +35,15 @@
 -- ARGV  [asked_generation]  the run's generation, a time in µs, or 0 for now
 -- ARGV  [newest_ms]         ms that the run's generation is remembered once it has the lock
 -- ARGV  [may_expire]        1 if the run's message may expire, so the lock is never kept for it
+-- ARGV  [own_due_us]        when the run's call was due
+-- ARGV  [window_us]         the length of its window
+-- ARGV  [covers_older]      1 if a success also covers the calls that were due before it started
 -- Returns  if acquired: since in µs, fencing token, the bucket's epoch and the run's generation, in
 --          one string with spaces, which is what a client reads fastest
 --          if refused: JSON. A field that does not apply is left out. Times in µs and fencing
 --          tokens are strings, because cjson would round them
---            is_done        a copy of the run's message has succeeded; there is no other field
+--            is_done        a copy of the run's message has succeeded, or an equal call has
+--            success        the run of that equal call, as for holder. No other field follows
 --            holder         task_id, worker, pid, since_us, fencing_token: of the run that is in
 --                           the way. Without it, only admission keeps the run from the lock
 --            free_in_ms     ms until the lock may be free
@@ -61,7 +66,8 @@
 -- the script goes on to the numbered steps below, and step 6 refuses it.
 -- USES  admission_fast fencing
 if not update_of
-  and may_grant_at_once(own_token, lock, line, line .. ":queue", mark or lock, reserved or lock)
+  and may_grant_at_once(own_token, lock, line, line .. ":queue", mark or lock, reserved or lock,
+    record or lock)
 then
   local fencing_token, epoch, now = next_fencing_token(bucket)
   if own_message then
@@ -84,14 +90,15 @@ end
 -- USES  entry take
 local entry = read_entry(lock)
 if is_handed_to(entry, own_token) and not (update_of or reserved)
-  and entry.follows == "" and entry.met == "" and may_grant_at_once(own_token, unpack({mark})) then
+  and entry.follows == "" and entry.met == "" and may_grant_at_once(own_token, unpack({mark}))
+  and not (record and redis.call("EXISTS", record) == 1) then
   local fencing_token, epoch, now = next_fencing_token(bucket)
   return take(lock, now, fencing_token, "heir", "", "others", "1")
     or now .. " " .. fencing_token .. " " .. epoch .. " 0"
 end
 
 -- USES  clock replication same_call kept limit ttl paused_by seats rousing line own_place hand_over
--- USES  admission rate guard pass_on choose_seat rerun
+-- USES  admission rate guard pass_on choose_seat rerun successes
 -- CONST HANDED_OVER_MS MOST_PASSES
 
 -- 1. Find the run's own seat, if it has one.
@@ -158,9 +165,14 @@ local function refuse(holder, answer)
   return cjson.encode(answer)
 end
 
--- 4. Refuse a run whose work is done: by a copy of its message, or by a newer run of its task.
+-- 4. Refuse a run whose work is done: by a copy of its message, an equal call, or a newer run.
 if entry.owner_token ~= own_token then
-  if mark and redis.call("EXISTS", mark) == 1 then
+  local is_copy = mark and redis.call("EXISTS", mark) == 1
+  local success
+  if record and not is_copy then
+    success = successes().covering(record, own_due_us, window_us, covers_older)
+  end
+  if is_copy or success then
     if own_number then
       leave_line(own_token)
     end
@@ -170,7 +182,7 @@ if entry.owner_token ~= own_token then
       guard().settle()
     end
     force_replication()
-    return cjson.encode({is_done = true})
+    return cjson.encode({is_done = true, success = success})
   end
   local newer = update_of and rerun().superseding()
   if newer then

@@ -1,65 +1,109 @@
--- Keep a free lock for a run that is about to be published, as release.lua does for a retry.
+-- Keep a free lock for a run that is about to be published, as release.lua does for a retry. If the
+-- lock is another call's, reserve the call's own key instead: see QueuedCall in stores/calls.py.
 --
--- KEYS  lock         lock key
--- KEYS  line         the lock's line
--- ARGV  own_task_id  task id of the run
--- ARGV  own_worker   host of the publisher
--- ARGV  own_pid      pid of the publisher
--- ARGV  own_call     digest of the run's call, or ""
--- ARGV  keep_ms      ms that the lock shall be kept
+-- KEYS  lock             lock key
+-- KEYS  line             the lock's line
+-- KEYS  [own_key]        the call's own key
+-- ARGV  own_task_id      task id of the run
+-- ARGV  own_worker       host of the publisher
+-- ARGV  own_pid          pid of the publisher
+-- ARGV  own_call         digest of the run's call, or ""
+-- ARGV  keep_ms          ms that the reservation shall be kept
+-- ARGV  [yields_to_any]  1 to refuse for any run that has the lock, and not only for an equal call
+-- ARGV  [unfit_holder]   task id of a run that is no reason to refuse, if it has the lock
+-- ARGV  [unfit_twin]     the same, if it has the call's own key
 -- Returns  words with spaces between them, because a client reads a table more slowly. The holder
 --          is the run that has the lock or the reservation now:
---            1    1 if the lock is reserved for the asking run, else 0
---            2-4  the holder's pid, since in µs, and fencing token
---            5    1 if the holder has taken the lock
---            6    1 if the holder is the same call
---            7    1 if the holder's last run has ended, and the lock is kept for a minimum time
---            8    since when the lock is kept for a run in its queue, in µs, or 0
---            9-10 the lengths in bytes of the holder's task id and worker
---            11   the holder's task id, worker and call, joined
+--            1     1 if the answer is about the call's own key, else 0
+--            2     1 if it is reserved for the asking run, else 0
+--            3-5   the holder's pid, since in µs, and fencing token
+--            6     1 if the holder has taken the lock
+--            7     1 if the holder is the same call
+--            8     1 if the holder's last run has ended, and the lock is kept for a minimum time
+--            9     since when the lock is kept for a run in its queue, in µs, or 0
+--            10-11 the lengths in bytes of the holder's task id and worker
+--            12    the holder's task id, worker and call, joined
 
--- The fast path refuses a duplicate. It reads fewer fields than read_entry(), as each takes time.
 -- USES  replication same_call state kept
-local values = redis.call("HMGET", lock, "owner_token", "heir", "task_id", "worker", "pid", "call",
-  "since_us", "fencing_token", "hold_ms")
-local entry = {
-  key = lock, owner_token = values[1], heir = values[2], task_id = values[3], worker = values[4],
-  pid = values[5], call = values[6], since_us = values[7], fencing_token = values[8],
-  hold_ms = values[9],
-}
-entry.state, entry.kept_for = entry_state(entry)
 
-local function refuse(holder, since_us, fencing_token)
+-- It reads fewer fields than read_entry(), as each takes time.
+local function read_briefly(key)
+  local values = redis.call("HMGET", key, "owner_token", "heir", "task_id", "worker", "pid", "call",
+    "since_us", "fencing_token", "hold_ms")
+  local entry = {
+    key = key, owner_token = values[1], heir = values[2], task_id = values[3], worker = values[4],
+    pid = values[5], call = values[6], since_us = values[7], fencing_token = values[8],
+    hold_ms = values[9],
+  }
+  entry.state, entry.kept_for = entry_state(entry)
+  return entry
+end
+
+local function refuse(entry, holder)
   force_replication()
   local is_running = entry.state == "held" or entry.state == "guard"
-  return table.concat({"0", holder.pid, since_us, fencing_token, is_running and "1" or "0",
+  return table.concat({entry.key == lock and "0" or "1", "0",
+    holder.pid, holder.since_us, holder.fencing_token, is_running and "1" or "0",
     is_same_call(holder.call, own_call) and "1" or "0", entry.kept_for == "time" and "1" or "0",
     kept_since(entry) or "0", #holder.task_id, #holder.worker,
     holder.task_id .. holder.worker .. (holder.call or "")}, " ")
 end
 
-local since_us, fencing_token = entry.since_us, entry.fencing_token
-if entry.state ~= "free" and not (entry.state == "kept" and entry.task_id == own_task_id) then
-  return refuse(entry, since_us, fencing_token)
+-- Whether the run that has the lock, or gets it next, is a reason to refuse.
+local function yields_to(holder)
+  if not own_key then
+    return true
+  elseif holder.task_id == "" or holder.task_id == unfit_holder then
+    return false
+  end
+  return yields_to_any or is_same_call(holder.call, own_call)
+end
+
+-- A run that has one of the keys asks again, because its reply was lost. It gets the same key.
+local twin_id = own_key and redis.call("HGET", own_key, "task_id")
+local entry = read_briefly(twin_id == own_task_id and own_key or lock)
+local is_ours = entry.state == "kept" and entry.task_id == own_task_id
+local is_taken = entry.state ~= "free" and not is_ours
+
+-- The fast path refuses a duplicate.
+if is_taken and yields_to(entry) then
+  return refuse(entry, entry)
 end
 
 -- USES  clock ttl line hand_over
+local place, is_anybody_queued
 if entry.state == "free" then
-  local place, is_anybody_queued = next_in_line()
-  if place then
-    if may_hand_over(place) then
-      hand_over(place, is_anybody_queued)
-      wake_heirs()
-    end
-    return refuse(place, string.format("%.0f", place.number + head_start(place.owner_token)), "0")
+  place, is_anybody_queued = next_in_line()
+end
+if place then
+  if may_hand_over(place) then
+    hand_over(place, is_anybody_queued)
+    wake_heirs()
   end
-  if is_anybody_queued then
+  if yields_to(place) then
+    place.since_us = string.format("%.0f", place.number + head_start(place.owner_token))
+    place.fencing_token = "0"
+    return refuse(entry, place)
+  end
+  is_taken = true
+end
+
+if not is_ours then
+  if twin_id and (is_taken or twin_id ~= unfit_twin) then
+    local twin = read_briefly(own_key)
+    return refuse(twin, twin)
+  end
+  if is_taken then
+    entry.key = own_key
+  elseif is_anybody_queued then
     count_served()
   end
-  since_us, fencing_token = string.format("%.0f", now_in_us()), "0"
+  entry.since_us = string.format("%.0f", now_in_us())
+  entry.fencing_token = "0"
 end
-redis.call("HSET", lock,
-  "owner_token", "", "heir", "", "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
-  "call", own_call, "since_us", since_us, "fencing_token", fencing_token, "hold_ms", keep_ms)
-return set_ttl(lock, keep_ms) or table.concat({"1", own_pid, since_us, fencing_token, "0 1 0 0",
+redis.call("HSET", entry.key, "owner_token", "", "heir", "",
+  "task_id", own_task_id, "worker", own_worker, "pid", own_pid, "call", own_call,
+  "since_us", entry.since_us, "fencing_token", entry.fencing_token, "hold_ms", keep_ms)
+return set_ttl(entry.key, keep_ms) or table.concat({entry.key == lock and "0" or "1", "1",
+  own_pid, entry.since_us, entry.fencing_token, "0 1 0 0",
   #own_task_id, #own_worker, own_task_id .. own_worker}, " ")

@@ -1,0 +1,75 @@
+"""What our stores know of one call, apart from the other calls that share its lock.
+
+A call can have two entries of its own: its reservation, and the record of its successes. Both have
+the fields of a lock, so ``seats``, ``cancel`` and ``force_release`` work on them. But ``statuses``
+leaves them out, because there may be one for each of a million calls.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterator
+
+from ...errors import Holder
+from .base import Claimant, LockStore, Reservation, Window
+
+#: How many successes of one call are recorded. The last one is not enough, because calls do not
+#: always run in the order in which they were due.
+MOST_SUCCESSES = 20
+
+
+class QueuedCall(Claimant):
+    """A claimant for ``reserve`` that has a key of its own, in case the lock's is taken.
+
+    The store checks both keys in one step. If either has a run that may do this call's work, it
+    refuses and names that run. Otherwise it reserves the lock's key if that is free, else the
+    call's.
+
+    These are attributes and not fields, so a user's store sees an ordinary claimant.
+
+    Attributes:
+        own_key: The call's key; empty if its arguments have no digest.
+        yields_to_any: Whether any run with the lock's key will do, and not only an equal call.
+        unfit_holder: The task id of a run with the lock's key that will not do.
+        unfit_twin: Likewise with the call's key.
+    """
+
+    own_key = ""
+    yields_to_any = False
+    unfit_holder = ""
+    unfit_twin = ""
+
+    def rule_out(self, refusal: Reservation) -> bool:
+        """Have the store overlook the run that it has named. Returns whether to ask it again.
+
+        That is worth it once for each key.
+        """
+        if not refusal.key:
+            return False
+        if refusal.key == self.own_key:
+            is_first = not self.unfit_twin
+            self.unfit_twin = refusal.holder.task_id
+        else:
+            is_first = not self.unfit_holder
+            self.unfit_holder = refusal.holder.task_id
+        return is_first
+
+
+class KnowsCalls(LockStore):
+    """A store that knows a :class:`QueuedCall`, and the ``window`` of an ``Attempt``."""
+
+    @abstractmethod
+    def record_success(self, window: Window, run: Holder) -> None:
+        """Record that a call has succeeded, so that ``acquire`` refuses its duplicates.
+
+        A run without a fencing token is known only from its stored result. It is left out if the
+        record has its task id already.
+        """
+
+    @abstractmethod
+    def find_success(self, window: Window) -> Holder | None:
+        """The run whose success makes a call a duplicate, if there is one."""
+
+    @abstractmethod
+    def call_keys(self, prefix: str) -> Iterator[str]:
+        """The keys of all calls' own entries, in any order. One may come twice, or have expired."""

@@ -1,0 +1,34 @@
+-- The record of a call's successes, for lock_duplicate_window.
+--
+-- It is a kept entry that names the last run, with two more fields: due_us, when that run's call was
+-- due, and earlier, a JSON list of the runs before it. Most calls succeed only once, and without
+-- such a long field Redis stores a hash in a fraction of the memory.
+--
+-- LAZY
+
+-- The runs in a record, the last one first.
+local function read_all(key)
+  local values = redis.call("HMGET", key,
+    "task_id", "worker", "pid", "since_us", "fencing_token", "due_us", "earlier")
+  if not values[1] then
+    return {}
+  end
+  local runs = cjson.decode(values[7] or "[]")
+  table.insert(runs, 1, {
+    task_id = values[1], worker = values[2], pid = values[3], since_us = values[4],
+    fencing_token = values[5], due_us = values[6],
+  })
+  return runs
+end
+
+-- The run whose success makes a call a duplicate, or nil: see Window in stores/data.py.
+local function covering(key, call_due_us, length_us, covers_older)
+  for _, run in ipairs(read_all(key)) do
+    local is_near = math.abs(call_due_us - run.due_us) < tonumber(length_us)
+    local is_older = tonumber(call_due_us) < tonumber(run.since_us)
+    if is_near or (covers_older and is_older) then
+      run.due_us = nil
+      return run
+    end
+  end
+end

@@ -1,0 +1,105 @@
+"""Keeps a call that was never sent from blocking its duplicates.
+
+An error can stop a publish. So can another base class of the task, whose ``apply_async`` waits for
+a transaction that is then rolled back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import lru_cache
+from typing import Any
+
+from celery.exceptions import Retry
+from celery.signals import after_task_publish
+
+from ..escaping import get_logger, task_id_str
+from ..internals import is_of_package, mentions
+from ..options.lock_options import setting
+from ..state import task_state
+
+logger = get_logger(__name__)
+
+_PACKAGE = __name__.partition(".")[0]
+#: The task ids of the calls that another base class has been given, and has not published so far.
+_unsent: set[str] = set()
+
+
+@contextmanager
+def if_failed(undo: Callable[[], object]) -> Iterator[None]:
+    """A block that publishes a call or a retry. If it raises an error, ``undo`` is called."""
+    try:
+        yield
+    except Retry:
+        raise  # Celery raises this once a retry has been published
+    except BaseException:
+        undo()
+        raise
+
+
+@contextmanager
+def if_held_back(task: Any, task_id: str, undo: Callable[[], object]) -> Iterator[None]:
+    """Likewise, but ``undo`` is called if the block ends without an error and without a message.
+
+    What the other class returns does not tell. It may return ``None`` for a call that it has sent,
+    or a result for one that it has not.
+    """
+    if not _other_methods(task.__class__) or setting(task.app, "task_always_eager"):
+        yield
+        return
+    after_task_publish.connect(_note_sent)  # only now, because it slows down the calls of all tasks
+    _unsent.add(task_id)
+    try:
+        with if_failed(lambda: _unsent.discard(task_id)):
+            yield
+    finally:
+        if task_id in _unsent:
+            _unsent.discard(task_id)
+            undo()
+
+
+def _note_sent(headers: Any, body: Any, **_: Any) -> None:
+    fields = body if isinstance(body, dict) else headers  # protocol 1 has the id in the body
+    _unsent.discard(task_id_str(fields.get("id")))
+
+
+def can_deduplicate(task: Any) -> bool:
+    """Whether the task's calls are published when ``SingletonTask`` passes them on.
+
+    If they are not, none may be dropped: the run that seems to cover a call could be over before
+    that call's transaction commits.
+    """
+    for method in _other_methods(task.__class__, only_later=True):
+        # Django's way shows in the code. Any other shows with the first call that is passed on.
+        if mentions(method, "on_commit"):
+            stop_deduplicating(task)
+    return not task_state(task).publishes_later
+
+
+def stop_deduplicating(task: Any) -> None:
+    """Have this process publish all calls of the task from now on, and log why.
+
+    That is not needed if all other base classes have had their say before a call is reserved.
+    """
+    state = task_state(task)
+    if _other_methods(task.__class__, only_later=True) and not state.publishes_later:
+        state.publishes_later = True
+        logger.warning(
+            "Calls of task %s are not deduplicated, because the apply_async() of another base "
+            "class publishes them later, for example on commit, or not at all. List that class "
+            "before SingletonTask in the task's bases",
+            task.name,
+        )
+
+
+@lru_cache(maxsize=256)
+def _other_methods(task_class: type, only_later: bool = False) -> list[Any]:
+    """The ``apply_async`` of each other base class, or only of those that ours leads to."""
+    methods = []
+    for base in reversed(task_class.__mro__):
+        if only_later and is_of_package(base, _PACKAGE):
+            break
+        if "apply_async" in vars(base) and not is_of_package(base, "celery", _PACKAGE):
+            methods.append(vars(base)["apply_async"])
+    return methods

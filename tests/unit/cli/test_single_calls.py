@@ -1,0 +1,87 @@
+"""``why``, ``list`` and ``release`` reach the reservation and the success of a single call."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.cli.output import short
+from celery_singleton_lock.testing import held
+
+
+@pytest.fixture
+def order(app):
+    options = {"lock_args": "event", "on_conflict": "wait", "lock_scope": "one_in_total"}
+
+    @app.task(base=SingletonTask, name="order", shared=False, lock_duplicate_window=600, **options)
+    def order(event, buyer): ...
+
+    yield order
+    with app.connection() as connection:
+        connection.default_channel.queue_purge("celery")
+
+
+def test_a_calls_reservation_is_shown_on_request_and_released_alone(order, singleton_says):
+    buyers = "Ann", "Bob", "Cy"
+    ids = [order.delay("gig", buyer).id for buyer in buyers]
+
+    def listed(*filters):
+        rows = json.loads(singleton_says("list", "--json", *filters)[1])
+        return [row["holder"]["task_id"] for row in rows]
+
+    assert listed() == ids[:1]
+    assert listed("--state", "reserved") == ids
+    assert "equal calls are dropped for another" in singleton_says("why", ids[1][:8])[1]
+    assert singleton_says("release", ids[1], answer="n")[0] == 1
+    assert singleton_says("release", ids[1], "--yes")[0] == 0
+    assert [order.delay("gig", buyer).is_duplicate for buyer in buyers] == [True, False, True]
+
+
+@pytest.mark.parametrize("how", ["id", "start of id", "error", "lock and id"])
+@pytest.mark.parametrize("task_id", [None, "evt:0123abcd4567"])
+def test_a_success_is_released_although_another_call_has_the_lock(
+    order, singleton_says, how, task_id
+):
+    order.apply(("gig", "Ann"))
+    first = order.apply(("gig", "Bob"), task_id=task_id)
+    lock = order.lock("gig", None)
+    words = {
+        "id": [first.id],
+        "start of id": [first.id[:8] + "..."],
+        "error": [str(order.apply(("gig", "Bob")).result)],
+        "lock and id": [short(lock.key), "--holder", first.id],
+    }
+
+    with held(lock) as holder:
+        code, said = singleton_says("release", *words[how], "--yes", "--force")
+        assert lock.holder() == holder
+
+    assert code == 0, said
+    assert [order.apply(("gig", buyer)).state for buyer in ("Ann", "Bob")] == ["REVOKED", "SUCCESS"]
+
+
+def test_a_free_lock_stands_for_its_only_success_and_several_are_listed(order, singleton_says):
+    ids = [order.apply(("gig", buyer)).id for buyer in ("Ann", "Bob")]
+    order.apply(("opera", "Ann"))
+
+    code, said = singleton_says("release", order.lock("gig", None).key, "--yes")
+    singleton_says("release", order.lock("opera", None).key, "--yes")
+
+    assert code == 1
+    assert all(f"--holder {task_id}" in said for task_id in ids)
+    assert order.apply(("gig", "Ann")).state == "REVOKED"
+    assert order.apply(("opera", "Ann")).state == "SUCCESS"
+
+
+def test_why_names_the_run_that_succeeded_and_how_to_release_it(app, order, singleton_says):
+    first = order.apply(("gig", "Bob"))
+    repeat = order.apply(("gig", "Bob"))
+    app.backend.store_result(repeat.id, repeat.result, repeat.state)
+
+    said = singleton_says("why", repeat.id)[1]
+
+    assert f"skipped because an equal call had already succeeded as task {first.id}" in said
+    assert f"singleton release {first.id}" in said
+    assert f"singleton release {first.id}" in singleton_says("why", first.id)[1]
