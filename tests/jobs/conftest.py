@@ -1,0 +1,76 @@
+"""A user's whole job: an app that is pasted from the manual, on servers and workers of its own."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from types import ModuleType
+from uuid import uuid4
+
+import pytest
+from celery import _state
+
+import rabbitmq_server
+from local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
+from pages import ROOT, blocks
+from patience import patient
+from servers import rabbitmq_or_skip
+from waiting import LOCK_TTL
+
+
+def shop_of(guide):
+    """The tutorial's ``shop.py``, with all that this guide adds to it."""
+    tutorial = blocks(ROOT / "docs" / "tutorial" / "first-lock.md")
+    app = next(block for block in tutorial if block.name == "shop.py")
+    added = (block for block in blocks(ROOT / "docs" / "how-to" / guide) if block.name == "shop.py")
+    return "\n".join(block.text for block in (app, *added))
+
+
+@pytest.fixture
+def broker():
+    return "redis"
+
+
+@pytest.fixture
+def broker_url(broker, private_server):
+    if broker == "redis":
+        yield private_server.url(0)
+    elif url := rabbitmq_server.given_url():
+        yield url
+    else:
+        with rabbitmq_or_skip() as server:
+            yield server.url
+
+
+@pytest.fixture
+def open_shop(request, broker_url, private_server, tmp_path_factory, monkeypatch):
+    """Starts two workers with a guide's tasks and the user's own code, and returns that module."""
+    settings = {
+        "broker_url": broker_url,
+        "result_backend": private_server.url(1),
+        "task_default_queue": uuid4().hex,
+        # So that a busy machine is taken neither for an outage nor for a crash.
+        "singleton_store_url": patient(private_server.url(1)),
+        "singleton_lock_ttl": LOCK_TTL,
+        "database_url": private_server.url(2),
+    }
+    # The manual's app would become the current one, and give its tasks to all later apps.
+    monkeypatch.setattr(_state._tls, "current_app", None)
+    monkeypatch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))
+
+    def open_shop(guide, own_code):
+        text = f"{shop_of(guide)}\napp.conf.update({settings!r})\n{own_code}"
+        shop = ModuleType("shop")
+        exec(text, vars(shop))
+        stack.callback(close_app, shop.app)
+        workers = request.node.stash.setdefault(WORKERS, [])
+        for name in ("one", "other"):
+            folder = tmp_path_factory.mktemp(name)
+            (folder / "shop.py").write_text(text, "utf-8")
+            process = LocalWorker(folder, settings, name, app_module="shop")
+            stack.callback(process.teardown)
+            workers.append(LocalWorkerNode(process, shop.app))
+        assert all(worker.ready() for worker in workers)
+        return shop
+
+    with ExitStack() as stack:
+        yield open_shop
