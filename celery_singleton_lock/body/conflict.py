@@ -98,6 +98,8 @@ class ConflictHandler:
         self._run = run
         self._attempts = run.waiting.requeues  # tries so far, for the backoff
         self._policy = run.options.policy
+        #: Whether only an outage has delayed the run, and an equal call is doing its work.
+        self._is_late_duplicate = False
 
     def resolve(self, answer: Acquisition) -> None:
         """Return once the run has its lock. Otherwise raise, so that its body is not called.
@@ -109,9 +111,11 @@ class ConflictHandler:
             Ignore: The run was requeued, or it was skipped and its state is REVOKED.
             LockHeldError: The run fails, because its policy says so.
         """
-        if answer.is_paused and (first := first_equal_call(self._run, answer.holder)):
+        if answer.is_paused and (first := first_equal_call(self._run, answer.holder.ttl_left or 0)):
             self.end_as_duplicate_of(first)
         answer = self._wait_for_finished_holder(answer)
+        if self._run.waiting.is_only_delayed_by_outage and not answer.is_acquired:
+            self._deduplicate_after_outage(answer)
         while not answer.is_acquired:  # more than once if the run cannot be requeued
             answer = self._apply_policy(answer)
 
@@ -122,7 +126,7 @@ class ConflictHandler:
         self._skip_or_fail(self._conflict(answer), outcome)
 
     def end_as_duplicate_of(self, first: Holder) -> NoReturn:
-        """Skip or fail a run, because an equal call is already waiting for the pause to end."""
+        """Skip or fail a run, because an equal call is already waiting: see :mod:`.paused`."""
         run = self._run
         if run.waiting.place:  # leave the line, and pass the lock on if it was handed to this run
             run.locks.cancel(run.key, run.id, place=Place(run.waiting.place))
@@ -135,6 +139,21 @@ class ConflictHandler:
         outcome = self._policy.decide(conflict)
         self._call_outcome_hook(conflict, outcome)  # never True for an outcome that ends the run
         self._skip_or_fail(conflict, outcome)
+
+    def _deduplicate_after_outage(self, answer: Acquisition) -> None:
+        """Keep the equal calls that have piled up in an outage from running one after the other.
+
+        A holder with other arguments is no reason to skip: without the outage, the two might never
+        have collided. Nor is one that has finished, but could not release its lock. Then one of the
+        equal calls waits.
+        """
+        run = self._run
+        if run.must_not_be_skipped or is_with_itself(run, answer) or not run.delivery.is_alone:
+            return
+        if answer.is_same_call and not self._is_about_to_release(answer):
+            self._is_late_duplicate = True
+        elif not answer.is_paused and (first := first_equal_call(run)):
+            self.end_as_duplicate_of(first)
 
     def _apply_policy(self, answer: Acquisition) -> Acquisition:
         """Apply the policy once: wait in the slot, requeue the run, or end it.
@@ -346,14 +365,16 @@ class ConflictHandler:
 
     def _decide(self, conflict: Conflict) -> Outcome:
         """The decision of the policy. A stopping worker requeues instead of waiting."""
-        run, outcome = self._run, decide(self._policy, conflict)
+        run = self._run
+        outcome = decide(self._policy, conflict, self._is_late_duplicate)
         has_to_leave = isinstance(outcome, Block) and not run.is_eager and run.locks.is_stopping()
         return Requeue(run.delay) if has_to_leave else outcome
 
     def _has_lost_a_close_race(self, answer: Acquisition) -> bool:
         """See :data:`CLOSE_RACE`. The main process parks the next calls, so few get here."""
         run, holder = self._run, answer.holder
-        if run.options.on_conflict != "wait" or run.must_not_be_skipped or answer.is_kept:
+        is_new = not (run.must_not_be_skipped or run.waiting.requeues)
+        if run.options.on_conflict != "wait" or not is_new or answer.is_kept:
             return False
         held_for = time.time() + run.locks.clock_ahead - holder.since
         return bool(run.delivery.can_be_parked and holder.task_id and held_for < CLOSE_RACE)

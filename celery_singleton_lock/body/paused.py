@@ -1,4 +1,4 @@
-"""Deduplicates the calls that arrive while a lock is paused, under "skip" and "fail".
+"""Deduplicates the calls that pile up in a pause or an outage, under "skip" and "fail".
 
 Otherwise, a periodic task that was paused for ten ticks would run ten times in a row afterwards.
 
@@ -21,7 +21,7 @@ from .run import Run
 from .store_access import call_store
 
 
-def first_equal_call(run: Run, pause: Holder) -> Holder | None:
+def first_equal_call(run: Run, pause_left: float = 0.0) -> Holder | None:
     """The equal call that is already waiting. If there is none, this run becomes that call.
 
     If the earlier call would expire before both this one and the pause, it may never run. Then this
@@ -33,7 +33,7 @@ def first_equal_call(run: Run, pause: Holder) -> Holder | None:
     key = first_call_key(run.key, digest)
     if not digest or read_reserved_key(run.headers) not in (None, key):
         return None  # its own reservation has kept equal calls from being published
-    store, pause_left = run.locks.store, pause.ttl_left or 0.0
+    store = run.locks.store
     seconds = min(pause_left + run.options.lock_reservation_ttl, LONGEST)
     if run.expires is not None:
         seconds = min(seconds, seconds_until(run.task.app, run.expires, None))

@@ -78,6 +78,7 @@ class Run:
         started_at: With a window: when it got its lock, in seconds since the epoch.
         shared: Empty, or the one value to return instead of calling the body, as under "join".
         is_started: Whether ``before_start`` has been called for it.
+        was_refused: Whether that has skipped, requeued or failed it, so that its body did not run.
         work: The ``Work`` of its body, if that can be stopped from outside; else ``None``.
         is_in_body: Whether its body is running now.
         is_replaced: Whether its body has called ``replace()``, which has published the replacement.
@@ -100,6 +101,7 @@ class Run:
     blocks_until = 0.0
 
     is_started = False
+    was_refused = False
     _hold: Hold | None = None
     _abort: Abort | None = None
     _is_released = False
@@ -179,8 +181,10 @@ class Run:
 
     @property
     def must_not_be_skipped(self) -> bool:
-        """Whether it is a retry, or was redelivered or requeued. No policy skips such a run."""
-        return bool(self.retries or self.waiting.is_redelivered or self.waiting.requeues)
+        """Whether it is a retry, was redelivered, or has waited. No policy skips such a run."""
+        waiting = self.waiting
+        has_waited = waiting.requeues and not waiting.is_only_delayed_by_outage
+        return bool(self.retries or waiting.is_redelivered or has_waited)
 
     @cached_property
     def delay(self) -> float:

@@ -260,7 +260,7 @@ def _place_in_line(run: Run) -> Place | None:
     if policy.shares_result or waiting.joined:
         wants_place = waiting.place > 0  # it must not lose the place that it has
     else:
-        # A retried, redelivered or requeued run is not skipped (R5), so it waits in line too.
+        # A run that must not be skipped (R5) waits in line too.
         is_exempt = run.must_not_be_skipped and not run.is_eager
         wants_place = run.options.on_conflict == "wait" or is_exempt
     if not wants_place:

@@ -124,7 +124,7 @@ def _requeue_or_retry(
         run.locks.outages.record_failure(error, run.key)
         run.waiting = run.waiting.in_outage(asked_at)
         delay = requeue_delay(run.waiting.requeues + tries)
-        try_requeue(run, delay, run.waiting, error)
+        try_requeue(run, delay, run.waiting.with_outage_requeue(), error)
         _sleep(run, delay, error)
         tries += 1
         try:

@@ -116,8 +116,8 @@ def _is_original(value: Any) -> bool:
     return is_list and all(part is None or _is_id(part) for part in value)
 
 
-#: What each field of a waiting header has to be, in their order. Without ``original``, a run
-#: can still keep its place, so that is checked separately.
+#: What each field of a waiting header has to be, in their order. Without ``original`` and the
+#: field after it, a run can still keep its place, so those are checked separately.
 _CHECKS: tuple[Callable[[Any], bool], ...] = (
     _is_moment,
     _is_count,
@@ -156,6 +156,8 @@ class Waiting:
         missed_turns: How often it was first in line, but got a slot too late to take the lock.
         original: The eta, the exchange and the routing key that its caller sent, because a requeue
             changes all three; empty before the first requeue.
+        outage_requeues: How many of its requeues were for an outage of the store. Earlier releases
+            drop this field, so a run that one of them has requeued is not skipped.
     """
 
     since: float | None = None
@@ -169,6 +171,12 @@ class Waiting:
     logged: str = ""
     missed_turns: int = 0
     original: tuple[str | None, ...] = ()
+    outage_requeues: int = 0
+
+    @property
+    def is_only_delayed_by_outage(self) -> bool:
+        """Whether it was requeued for an outage of the store, and has never waited for its lock."""
+        return 0 < self.requeues == self.outage_requeues and not self.place
 
     @property
     def grace(self) -> float:
@@ -189,13 +197,18 @@ class Waiting:
         if not headers or headers.get(HEADER) is None:
             return NEVER
         header = headers[HEADER]
-        # A newer release may have added fields.
-        values = header[: len(_CHECKS) + 1] if isinstance(header, (list, tuple)) else None
-        if values and all(check(value) for check, value in zip(_CHECKS, values, strict=False)):
-            waiting, last = cls(*values[: len(_CHECKS)]), values[-1]
-            return waiting._with(original=tuple(last)) if _is_original(last) else waiting
-        _log_unreadable(HEADER)
-        return cls(requeues=1)
+        values = header[: len(_CHECKS)] if isinstance(header, (list, tuple)) else ()
+        is_readable = all(check(value) for check, value in zip(_CHECKS, values, strict=False))
+        if not (values and is_readable):
+            _log_unreadable(HEADER)
+            return cls(requeues=1)
+        rest = iter(header[len(_CHECKS) :])  # other releases have fewer fields, or more
+        original = next(rest, ())
+        outage_requeues = next(rest, 0)
+        return cls(*values)._with(
+            original=tuple(original) if _is_original(original) else (),
+            outage_requeues=outage_requeues if _is_count(outage_requeues) else 0,
+        )
 
     def _with(self, **changes: Any) -> Waiting:
         """Like ``dataclasses.replace``, which is too slow for the ten copies of a waiting run."""
@@ -206,6 +219,10 @@ class Waiting:
     def in_outage(self, asked_at: float) -> Waiting:
         """A copy that records a store outage since ``asked_at``, unless one is recorded already."""
         return self._with(away_since=asked_at) if self.away_since is None else self
+
+    def with_outage_requeue(self) -> Waiting:
+        """A copy for a run that is about to be requeued because the store is down."""
+        return self._with(outage_requeues=self.outage_requeues + 1)
 
     def after_outage(self) -> Waiting:
         """A copy with the store's outage ended. Its duration does not count as waiting time."""

@@ -133,6 +133,8 @@ class LockOptions:
     @cached_property
     def compares_calls(self) -> bool:
         """Whether a run sends the store a digest of its call, for other runs to compare."""
+        if self.policy.drops_duplicates:
+            return True  # a call that an outage has delayed is skipped only for an equal one
         is_reserved = self.lock_scope in DEDUPLICATING_SCOPES
         return self.shares_result or callable(self.on_conflict) or is_reserved
 

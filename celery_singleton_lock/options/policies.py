@@ -279,7 +279,7 @@ def policy_name(on_conflict: OnConflict, conflict: Conflict) -> str:
     return name
 
 
-def decide(policy: Policy, conflict: Conflict) -> Outcome:
+def decide(policy: Policy, conflict: Conflict, is_late_duplicate: bool = False) -> Outcome:
     """What happens to the run under that policy.
 
     In these cases, the run is requeued although the policy would skip or fail it (R5):
@@ -287,7 +287,8 @@ def decide(policy: Policy, conflict: Conflict) -> Outcome:
     - The lock is held under the run's own task id.
     - An operator has paused the lock.
     - The run is a retry or a redelivered copy.
-    - The run was requeued before, and the policy drops duplicates.
+    - The run was requeued before, and the policy drops duplicates. But not with
+      ``is_late_duplicate``: only an outage has delayed the run, and the holder does its work.
 
     ``expires`` bounds that waiting, and ``lock_wait_timeout`` does not. A run that cannot be
     requeued waits in its slot. Under "rerun", a call that a newer one has overtaken is always
@@ -297,9 +298,8 @@ def decide(policy: Policy, conflict: Conflict) -> Outcome:
         return Superseded()
     has_to_wait = conflict.is_with_itself or (conflict.is_paused and not conflict.is_eager)
     outcome = Requeue(conflict.delay) if has_to_wait else policy.decide(conflict)
-    must_not_end = conflict.was_under_way or (
-        policy.drops_duplicates and conflict.was_let_in_before
-    )
+    is_exempt = policy.drops_duplicates and conflict.was_let_in_before and not is_late_duplicate
+    must_not_end = conflict.was_under_way or is_exempt
     if isinstance(outcome, (Skip, Fail)) and must_not_end:
         outcome = Requeue(conflict.delay)
     if conflict.waited >= conflict.longest_wait and not has_to_wait:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 from unittest.mock import Mock, patch
@@ -72,6 +73,11 @@ class BoxOffice:
         request = self.hands.request(message or self.take())
         request.execute()
         return request
+
+    def run_in_other_slot(self, message: Any = None) -> Any:
+        """As :meth:`run`, in another thread, because a lock is re-entrant in its own."""
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(self.run, message).result()
 
     def run_all(self) -> None:
         """Deliver messages until the queue is empty."""

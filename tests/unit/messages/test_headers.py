@@ -157,7 +157,7 @@ def test_an_unreadable_header_is_logged_without_its_value(app, caplog, name, val
     assert "xxx" not in caplog.text
 
 
-@pytest.mark.parametrize("field", range(len(Waiting().next_header()) - 1))  # not the original
+@pytest.mark.parametrize("field", range(len(Waiting().next_header()) - 2))  # up to the original
 @pytest.mark.parametrize(
     "number", [10**400, -(10**400), float("inf"), float("nan")], ids=["huge", "-huge", "inf", "nan"]
 )
@@ -249,6 +249,13 @@ def test_a_run_that_is_discarded_in_its_queue_leaves_the_line(app):
 
 @pytest.mark.parametrize("original", [7, "abc", [None], [None, "", 7], [None, "", "x" * 10**6]])
 def test_a_run_keeps_its_place_although_its_original_eta_and_route_are_unreadable(original):
-    header = [*Waiting(place=7).as_header()[:-1], original]
+    header = [*Waiting(place=7).as_header()[:-2], original]
 
     assert Waiting.from_headers({HEADER: header}) == Waiting(place=7)
+
+
+@pytest.mark.parametrize("count", [True, 1.0, "1", None, [1], -1, 10**400])
+def test_an_unreadable_count_of_outage_requeues_lets_no_run_be_skipped(count):
+    header = [*Waiting(requeues=1).as_header()[:-1], count]
+
+    assert Waiting.from_headers({HEADER: header}) == Waiting(requeues=1)
