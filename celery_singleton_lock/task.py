@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from datetime import datetime, timedelta
 from functools import partial
+from traceback import clear_frames
 from typing import Any, ClassVar
 
 from celery import Task
@@ -145,6 +146,8 @@ class SingletonTask(Task):
             if options is not None:
                 start(run, options, args, kwargs)  # key, acquire, conflict, renew
         except (Ignore, LockHeldError) as ending:  # the task was skipped, requeued or refused
+            run.was_refused = True
+            clear_frames(ending.__traceback__)  # they refer to errors that refer to them
             # Drop the traceback, which Celery would send to the main process: 64 kB on Python 3.14.
             # A stopping worker of Celery 5.7 may not read it, and then this process would hang.
             raise ending.with_traceback(None)  # noqa: B904 -- it is the same error
@@ -442,3 +445,8 @@ def _release_after_any_ending(task: Any, state: Any, retval: Any, **_: Any) -> N
     if isinstance(task, SingletonTask):
         run = Run.of(task)
         run.end(state, retval, run.is_outcome_reported())
+        if run.was_refused and isinstance(retval, Exception):
+            # Both lead to Celery's frame, which has the error and about 230 kB that describe it.
+            # Only a full garbage collection would free that cycle.
+            retval.__traceback__ = None
+            retval.__context__ = None

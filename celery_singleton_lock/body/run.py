@@ -298,11 +298,11 @@ class Run:
         except StoreError as error:
             # Without a fencing token the run never got the lock, and the outage is logged already.
             level = logging.WARNING if lease.fencing_token else logging.DEBUG
-            log_args = error, lease.key
             logger.log(
                 level,
                 "%s. Could not release %s, so it will expire after its TTL",
-                *log_args,
+                error,
+                lease.key,
                 extra=self.fields,
             )
         self._is_released = True
