@@ -55,6 +55,7 @@ PUB_SUB = "kombu.transport.gcpubsub:Transport"
 LATE = "the lock of a task that has ended, or was killed or revoked, may be released late"
 SLOW = "a task that waits for its lock may start late"
 UNRESTORED = "after a shutdown or a lost connection, waiting tasks may be redelivered late"
+UNLIMITED = "a task may outlast its time limit if its worker reconnects to the broker"
 PROTOCOL_1 = "a task of protocol 1 may fail or be lost if it has to wait"
 NO_BACKLOGS = "long lines of waiting tasks cannot be moved to backlogs"
 UNCHECKED = "manage.py check does not check lock options"
@@ -83,9 +84,9 @@ TABLE: dict[str, list[Row]] = {
         Row(REQUEST, "request_dict message body"),
         Row(CONSUMER, "on_task_request apply_eta_task"),
         Row(WORKER, "task_events"),
-        Row(STATE, "requests revoked"),
+        Row(STATE, "requests revoked active_requests"),
         Row("celery.utils.threads:LocalStack", "top stack"),
-        Row("celery.worker.control", "Panel revoke terminate revoke_by_stamped_headers"),
+        Row("celery.worker.control", "Panel revoke terminate revoke_by_stamped_headers query_task"),
         Row("billiard.einfo:ExceptionInfo", "exception"),
         Row("billiard.einfo:ExceptionWithTraceback", "exc"),
     ],
@@ -93,7 +94,7 @@ TABLE: dict[str, list[Row]] = {
     "locks": [
         Row(TASK, "before_start start_strategy Strategy"),
         Row(TASK, "after_return", LATE),
-        Row(REQUEST, "acknowledged time_start reject"),
+        Row(REQUEST, "acknowledged time_start time_limits reject"),
         Row(REQUEST, "on_failure on_timeout cancel _announce_revoked stamps stamped_headers", LATE),
         Row(REQUEST, "on_success", SLOW),
         Row(REQUEST, "execute_using_pool", "a task may run a second time if its worker stops"),
@@ -135,7 +136,9 @@ TABLE: dict[str, list[Row]] = {
         Row("celery.concurrency.prefork:TaskPool", "_pool", SLOW),
         Row("celery.concurrency.asynpool:AsynPool", "_all_inqueues", SLOW),
         Row("kombu.asynchronous.hub:Hub", "consolidate_callback", SLOW),
-        Row("billiard.pool:ApplyResult", "ready"),
+        Row("billiard.pool:ApplyResult", "ready _job _time_accepted"),
+        Row("billiard.pool:ApplyResult", "_timeout", UNLIMITED),
+        Row("celery.concurrency.asynpool:AsynPool", "_on_hard_timeout", UNLIMITED),
         Row("billiard.pool:ApplyResult", "_write_to discard", "a shutdown may repeat a task"),
         Row("billiard.pool:Pool", "index", "the files of Prometheus metrics may pile up"),
     ],

@@ -7,6 +7,7 @@ others that a new release could take from us.
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -82,6 +83,19 @@ def keep_if_sent_to_child(request: Any) -> None:
     result = pool_result(request)
     if getattr(result, "_write_to", None):
         result.discard = lambda: None
+
+
+def restart_hard_time_limit(request: Any, pool: Any, hub: Any) -> None:
+    """Set the timer with which the prefork pool kills a run. Other pools have none.
+
+    If the first timer still exists, the later of the two finds that the run has ended.
+    """
+    on_timeout = getattr(getattr(pool, "_pool", None), "_on_hard_timeout", None)
+    result = pool_result(request)
+    if on_timeout and getattr(result, "_timeout", None):
+        left = result._time_accepted + result._timeout - time.monotonic()
+        # Let the loop read the pool's results first: the run may have ended during the outage.
+        hub.call_later(max(left, 1.0), on_timeout, result._job)
 
 
 def write_to_children(consumer: Any) -> None:

@@ -57,6 +57,10 @@ class AppState:
     lock_headers: dict[str, tuple[str, ...]] = field(default_factory=dict)
     #: A weak reference to the consumer of the worker that runs in this process.
     consumer: Callable[[], Any] | None = None
+    #: In a worker and its children: the values of ``--time-limit`` and ``--soft-time-limit``.
+    worker_time_limits: tuple[float | None, float | None] = None, None
+    #: Likewise what follows ``celery -A``, for the threads that cannot see the command line.
+    typed_name: str = ""
     #: Queue that has just refused a message → until when it is not tried, and what to raise.
     refusing_queues: dict[str, tuple[float, type[RequeueError]]] = field(default_factory=dict)
     #: Until when commands, metrics and the admin do not ask a broker that has failed.

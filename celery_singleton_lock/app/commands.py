@@ -7,17 +7,25 @@ from contextvars import ContextVar
 from typing import Any
 
 import click
-from celery import current_app
+from celery import Celery, current_app
+
+from ..state import app_state
 
 #: What follows ``celery -A`` in suggested commands, for callers that have no command line.
 APP_NAME = ContextVar("APP_NAME", default="")
 
 
 def celery_command(*words: str, app: Any = current_app) -> str:
-    """``celery -A shop WORDS``, quoted for a shell, with the app as the user has named it."""
+    """``celery -A shop WORDS``, quoted for a shell."""
+    return shlex.join(["celery", "-A", app_name(app), *words])
+
+
+def app_name(app: Any) -> str:
+    """What follows ``celery -A``: the app as the user has named it, or else its own name."""
     ctx = click.get_current_context(silent=True)
-    typed = ctx.find_root().params.get("app") if ctx else None
-    app = getattr(ctx.obj, "app", app) if ctx else app
-    # In Celery 5.4, the value of -A is the app itself, not the name that was typed.
-    name = typed if isinstance(typed, str) else APP_NAME.get() or app.main or "proj"
-    return shlex.join(["celery", "-A", name, *words])
+    if ctx and isinstance(getattr(ctx.obj, "app", None), Celery):  # not uvicorn's or Flask's
+        app = ctx.obj.app
+        typed = ctx.find_root().params.get("app")
+        if isinstance(typed, str):  # in Celery 5.4, it is the app itself
+            return typed
+    return APP_NAME.get() or app_state(app).typed_name or app.main or "proj"

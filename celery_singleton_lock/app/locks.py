@@ -88,8 +88,11 @@ class AppLocks:
         state.address = address = state.address or find_store(app)
         if not state.shared_memory:
             state.shared_memory.append((StopFlag(), ChildKeys(), Warned()))
+        locks = cls(address, *state.shared_memory[0])
+        if of_parent := state.locks.get(os.getppid()):
+            locks.clock_ahead = of_parent.clock_ahead
         # setdefault() is atomic. A mutex could be held by another thread at the moment of a fork.
-        return state.locks.setdefault(pid, cls(address, *state.shared_memory[0]))
+        return state.locks.setdefault(pid, locks)
 
     @staticmethod
     @contextmanager

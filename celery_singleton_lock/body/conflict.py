@@ -15,6 +15,7 @@ from datetime import datetime
 from functools import partial
 from typing import NoReturn
 
+from ..app.overdue import warn_if_overdue
 from ..callers.outcomes import fail_downstream, prepare_skip
 from ..callers.result_backend import is_finished
 from ..callers.results import DuplicateTaskError, Skipped
@@ -366,6 +367,8 @@ class ConflictHandler:
     def _decide(self, conflict: Conflict) -> Outcome:
         """The decision of the policy. A stopping worker requeues instead of waiting."""
         run = self._run
+        if not conflict.is_superseded:  # that names a run which may have ended long ago
+            warn_if_overdue(run.task, run.key, conflict.holder, run.task.request.timelimit)
         outcome = decide(self._policy, conflict, self._is_late_duplicate)
         has_to_leave = isinstance(outcome, Block) and not run.is_eager and run.locks.is_stopping()
         return Requeue(run.delay) if has_to_leave else outcome

@@ -10,7 +10,9 @@ from typing import Any
 import click
 
 from ..app.locks import AppLocks
+from ..app.overdue import GRACE, allowed_hold, running_for
 from ..app.task_pauses import TaskPauses
+from ..errors import Holder
 from ..escaping import shorten
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
@@ -32,6 +34,7 @@ from .layout import (
     remedy,
     reworded,
     singleton_command,
+    suggest,
     with_details,
 )
 from .liveness import DEAD, RunStates
@@ -39,13 +42,17 @@ from .lookup import MOST_NAMED
 from .output import (
     NOT_CHECKED,
     as_data,
+    describe_holder,
     describe_overrides,
     describe_task,
     echo,
     echo_json,
+    short,
+    span,
     task_pause_as_data,
 )
 from .queues import Queues
+from .release import how_to_end
 from .tables import Column, echo_table
 
 #: Seconds that SQS has for an answer at least. It is further away than the workers.
@@ -92,12 +99,16 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
         if setup
     }
     fleet = fleet._replace(setups={**fleet.setups, **corrected})
-    problems = (*_concerns(app, fleet), *_on_time_limits(app, fleet, pools))
+    problems = list(_concerns(app, fleet))
+    for line, workers in _missing_time_limits(app, fleet, pools).items():
+        if line not in problems:
+            problems.append(f"{', '.join(workers)}: {line}")
     concerns = [reworded(problem, partial(add_namespace, app)) for problem in problems]
     # An operator may lack the permissions of a worker, which is no problem of the fleet.
     on_sqs, unread = sqs.check_queues(app, known_queues(app), max(timeout, SQS_ANSWERS_IN))
     concerns += on_sqs
     ctx.meta[NOT_CHECKED] += unread
+    concerns += _on_overdue_holders(ctx, fleet, timeout)
     concerns += _on_pauses(app, fleet)
     overridden = [
         status
@@ -170,6 +181,44 @@ def _on_missed_renewals(app: Any, fleet: Fleet) -> Iterator[str]:
         )
 
 
+def _on_overdue_holders(ctx: click.Context, fleet: Fleet, seconds: float) -> Iterator[str]:
+    """Warn of the holders that have run for longer than they should, the oldest first."""
+    app = ctx.obj.app
+    overdue = sorted(_overdue_holders(app, fleet), key=lambda found: found[1].since)
+    for row, holder, allowed in overdue[:MOST_NAMED]:
+        if holder.task_id and not row.workflow:
+            advice = how_to_end(ctx, holder, seconds)
+        else:
+            advice = [suggest("To see what it is doing", "why", holder.task_id or short(row.key))]
+        age = span(running_for(AppLocks.of(app), holder))
+        yield with_details(
+            f"The holder of {short(row.key)} may be hanging: {describe_holder(holder)}",
+            f"It has been running for {age}, but should have ended within {span(allowed)}",
+            *advice,
+        )
+    if len(overdue) > MOST_NAMED:
+        more = plural(len(overdue) - MOST_NAMED, "more holder")
+        yield with_details(
+            f"{more} may be hanging", remedy("To see all", singleton_command("list"))
+        )
+
+
+def _overdue_holders(app: Any, fleet: Fleet) -> Iterator[tuple[LockSnapshot, Holder, float]]:
+    """Each such holder, with its lock and the seconds that it was allowed."""
+    for row in (one for status in fleet.locks for one in status.per_holder()):
+        holder = row.holder
+        # A manual lock may be meant to last for days, as that of a leader is.
+        if holder is None or not (holder.task_id or row.waiting):
+            continue
+        by_worker = fleet.setups.get(holder.worker, {}).get("allowed_times", {})
+        if holder.task_id in by_worker and not row.workflow:
+            allowed = by_worker[holder.task_id]
+        else:
+            allowed = allowed_hold(app, row.key, holder)
+        if running_for(AppLocks.of(app), holder) > allowed + GRACE:
+            yield row, holder, allowed
+
+
 def _time_limit(app: Any, setup: Setup, pool: Pool) -> float | None:
     """The time limit that a worker of 0.1.0 enforces for all its tasks.
 
@@ -179,20 +228,21 @@ def _time_limit(app: Any, setup: Setup, pool: Pool) -> float | None:
     soft = app.conf.task_soft_time_limit
     limit = setup.get("time_limit", app.conf.task_time_limit or soft)
     is_soft = limit == soft != app.conf.task_time_limit
-    return pool.enforced(None, limit) if is_soft else pool.enforced(limit, None)
+    return None if is_soft else pool.enforced(limit)
 
 
-def _on_time_limits(app: Any, fleet: Fleet, pools: Mapping[str, Pool]) -> Iterator[str]:
-    """Warn of tasks that no time limit ends on these workers, which do not say so themselves."""
+def _missing_time_limits(app: Any, fleet: Fleet, pools: Mapping[str, Pool]) -> dict[str, list[str]]:
+    """Warnings of tasks that no time limit ends → the workers that do not say so themselves."""
     workers_by_line = defaultdict(list)
     for worker, pool in pools.items():
         setup = fleet.setups.get(worker, {})
-        has_checked = bool(setup) and pool.name == "prefork"
+        has_warned = any(line.startswith("No time limit") for line in setup.get("concerns", ()))
+        has_checked = has_warned and pool.name == "prefork"
         if not has_checked and not _time_limit(app, setup, pool):
             tasks = [task for task in tasks_that_lock(app) if fleet.tasks[worker].get(task.name)]
             for line in on_missing_time_limits(pool, tasks, fleet.queues.get(worker, ())):
                 workers_by_line[line].append(worker)
-    return (f"{', '.join(workers)}: {line}" for line, workers in workers_by_line.items())
+    return workers_by_line
 
 
 def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
@@ -231,7 +281,6 @@ class _NoWorker:
         self.app = app
         self.pool_cls = app.conf.worker_pool
         self.time_limit = app.conf.task_time_limit
-        self.soft_time_limit = app.conf.task_soft_time_limit
 
 
 def _echo_setup(ctx: click.Context, fleet: Fleet) -> None:

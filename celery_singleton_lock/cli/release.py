@@ -110,7 +110,7 @@ def _release_lock(
     else:
         may_still_run, explanation = _may_still_run(ctx, status, timeout, may_wait=not force)
     if may_still_run and not force:
-        remedies = _how_to_end(ctx, holder, timeout) if holder.task_id and not flow else []
+        remedies = how_to_end(ctx, holder, timeout) if holder.task_id and not flow else []
         head = f"Not released: {short(key)} is {describe_ownership(holder, flow)}"
         raise command_error(with_details(head, explanation, *remedies))
     if not yes:
@@ -212,7 +212,7 @@ def _watch(ctx: click.Context, run_states: RunStates, status: LockSnapshot, why:
     return run_state
 
 
-def _how_to_end(ctx: click.Context, holder: Holder, seconds: float) -> list[str]:
+def how_to_end(ctx: click.Context, holder: Holder, seconds: float) -> list[str]:
     """Lines that say how to end the holder's run, by means that work on its worker's pool."""
     app, worker = ctx.obj.app, holder.worker
     try:

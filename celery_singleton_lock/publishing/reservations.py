@@ -26,6 +26,7 @@ from ..app.events import emit, log_fields
 from ..app.hooks import lock_keys
 from ..app.locks import AppLocks
 from ..app.orphans import KeptLock, release_if_orphaned
+from ..app.overdue import warn_if_overdue
 from ..callers.result_backend import is_finished, result_readers, stored_state
 from ..callers.results import SingletonResult
 from ..errors import Holder, LockHeldError, StoreError
@@ -252,6 +253,9 @@ def _reserve_and_send(
         if reservation is None:  # no key is free, but this call is no duplicate
             return send()
         if not reservation.is_reserved:
+            if reservation.is_running:
+                limits = message.get("time_limit"), message.get("soft_time_limit")
+                warn_if_overdue(task, lock_key, reservation.holder, limits)
             return _first_result(task, call.options, key, reservation.holder)
         keys = [reservation.key or key]
     headers = {**(message.get("headers") or {}), **reservation_headers(keys)}

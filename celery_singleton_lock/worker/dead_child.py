@@ -23,12 +23,13 @@ from ..app.locks import AppLocks
 from ..errors import Holder, StoreError
 from ..escaping import get_logger, task_id_str
 from ..forks import without_forks
-from ..internals import request_context
+from ..internals import request_context, restart_hard_time_limit
 from ..messages.copies import done_mark, has_a_copy_succeeded
 from ..messages.window import call_window, record_stored_success
 from ..options.lock_options import is_enabled
 from ..signals import lock_released
 from .databases import reopen_dropped_connections
+from .received import running
 
 logger = get_logger(__name__)
 
@@ -43,6 +44,9 @@ class DeadChildrenStep(bootsteps.StartStopStep):
 
     Celery learns that a child has ended a moment before it can reap the child. If it looks too
     early, it finds nothing, and looks again up to 5 s later.
+
+    This step also restarts the hard time limits of runs, because before 5.7, Celery clears all
+    timers when it reconnects. A run that hangs would then hold its lock for ever.
     """
 
     _poll_timer: Any = None
@@ -53,10 +57,12 @@ class DeadChildrenStep(bootsteps.StartStopStep):
         return is_enabled(worker.app)
 
     def register_with_event_loop(self, worker: Any, hub: Any) -> None:
-        """Celery's hook, called for each new connection to the broker: restart the timer."""
+        """Celery's hook, called for each new connection to the broker: restart the timers."""
         if self._poll_timer:
             self._poll_timer.cancel()
         self._poll_timer = hub.call_repeatedly(POLL_INTERVAL, worker.pool.maintain_pool)
+        for request in running():
+            restart_hard_time_limit(request, worker.pool, hub)
 
 
 def release_lock(request: Any, will_run_again: bool) -> None:

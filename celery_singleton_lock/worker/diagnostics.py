@@ -9,13 +9,16 @@ from typing import Any
 import billiard.common
 
 from ..app.locks import AppLocks
+from ..app.overdue import allowed_time
 from ..errors import SingletonError
+from ..escaping import task_id_str
 from ..locking.keys import probe_key
 from ..locking.stores.terms import UNLIMITED
 from ..messages.broker import read_visibility_timeout
 from ..options.lock_options import LockOptions, is_enabled
 from ..options.names import LATER_OPTIONS
 from .pools import pool_name, pool_named
+from .received import running
 from .startup_warnings import on_setup, tasks_that_lock
 
 PACKAGES = ("celery-singleton-lock", "celery", "kombu", "redis")
@@ -87,7 +90,12 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
         "terminate_signal": billiard.common.TERM_SIGNAME,
         "slots": worker.concurrency,
         "prefetched": worker.concurrency * worker.prefetch_multiplier,
-        "time_limit": pool_named(base_pool).enforced(worker.time_limit, worker.soft_time_limit),
+        "time_limit": pool_named(base_pool).enforced(worker.time_limit),
+        # Only this worker knows the time limit that a caller has given to a run.
+        "allowed_times": {
+            task_id_str(request.id): allowed_time(request.task, request.time_limits)
+            for request in running()
+        },
         "acks_late": bool(app.conf.task_acks_late),
         "lock_limits": {name: limit for name, limit in limits.items() if limit != 1},
         "knows_task_pauses": True,

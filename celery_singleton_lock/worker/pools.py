@@ -17,31 +17,25 @@ class Pool(NamedTuple):
     Attributes:
         name: The value of ``--pool`` that selects it.
         has_time_limit: Whether it enforces ``time_limit``.
-        has_soft_time_limit: Whether it enforces ``soft_time_limit``.
         can_terminate: Whether ``celery control terminate`` ends one of its runs.
     """
 
     name: str
     has_time_limit: bool | None = None
-    has_soft_time_limit: bool | None = None
     can_terminate: bool | None = None
 
-    def enforced(self, time_limit: float | None, soft_time_limit: float | None) -> float | None:
-        """The one of these limits that ends a run on this pool; ``None`` if neither does."""
-        if time_limit and self.has_time_limit:
-            return time_limit
-        return soft_time_limit if soft_time_limit and self.has_soft_time_limit else None
+    def enforced(self, time_limit: float | None) -> float | None:
+        """This hard limit, if it ends a run on this pool. A task can catch a soft one."""
+        return time_limit if time_limit and self.has_time_limit else None
 
 
 #: By the name of the pool's module in ``celery.concurrency``.
 POOLS = {
-    "prefork": Pool("prefork", has_time_limit=True, has_soft_time_limit=True, can_terminate=True),
-    "thread": Pool("threads", has_time_limit=False, has_soft_time_limit=False, can_terminate=False),
-    "solo": Pool("solo", has_time_limit=False, has_soft_time_limit=False, can_terminate=False),
-    "gevent": Pool("gevent", has_time_limit=True, has_soft_time_limit=False, can_terminate=True),
-    "eventlet": Pool(
-        "eventlet", has_time_limit=False, has_soft_time_limit=False, can_terminate=True
-    ),
+    "prefork": Pool("prefork", has_time_limit=True, can_terminate=True),
+    "thread": Pool("threads", has_time_limit=False, can_terminate=False),
+    "solo": Pool("solo", has_time_limit=False, can_terminate=False),
+    "gevent": Pool("gevent", has_time_limit=True, can_terminate=True),
+    "eventlet": Pool("eventlet", has_time_limit=False, can_terminate=True),
 }
 _ALIASES = {"threads": "thread", "processes": "prefork"}
 

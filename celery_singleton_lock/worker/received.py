@@ -1,4 +1,4 @@
-"""Which runs this worker has received, and which other runs have led to them."""
+"""Which runs this worker has received and started, and which other runs have led to them."""
 
 from __future__ import annotations
 
@@ -13,6 +13,9 @@ from celery.worker import state
 #: Task id → the last request with that id, for as long as Celery refers to it.
 #: Not a WeakValueDictionary, whose Python code would run twice for each message.
 _received: dict[str, weakref.ref[Any]] = {}
+#: The requests that have started. Celery's own set forgets one that has survived ``terminate``, and
+#: cannot be read while the threads of a pool change it.
+_started: set[weakref.ref[Any]] = set()
 
 
 def note_received(request: Any) -> None:
@@ -20,6 +23,31 @@ def note_received(request: Any) -> None:
     if isinstance(request.id, str):
         # If a later request replaces this reference, its callback is never called.
         _received[request.id] = weakref.ref(request, partial(_received.pop, request.id))
+
+
+def note_started(request: Any) -> None:
+    """Remember that a request has got a slot, for as long as it lives."""
+    _started.add(weakref.ref(request, _started.discard))
+
+
+def running() -> list[Any]:
+    """The requests that are in a slot now, the newest first."""
+    requests = (reference() for reference in _started.copy())
+    in_slots = [request for request in requests if request and not request.has_left_pool]
+    return sorted(in_slots, key=lambda request: request.time_start or 0.0, reverse=True)
+
+
+def show_running_to_celery() -> None:
+    """Have Celery find each running body by its task id, for ``terminate`` and ``query_task``.
+
+    Celery has one entry for each id, which a second delivery of the message replaces and then
+    removes. If both are in a slot, the older one has the lock.
+    """
+    for request in running():
+        if request in state.active_requests:
+            state.requests[request.id] = request
+            if request not in state.active_requests:  # its thread has ended it just now
+                state.requests.pop(request.id, None)
 
 
 def received(task_id: Any) -> Any:

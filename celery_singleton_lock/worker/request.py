@@ -49,7 +49,7 @@ from .brokers.limits import known_ack_timeout
 from .brokers.redis_restore import get_early_restore
 from .dead_child import is_process_gone, release_lock, release_lock_when_gone, will_run_again_after
 from .local_redelivery import get_redelivery, is_connected
-from .received import note_received
+from .received import note_received, note_started
 from .reporting import ReportingRequest, raised_error
 from .waiting.parking import get_parking
 
@@ -251,6 +251,7 @@ class SingletonRequest(ReportingRequest):
         the body holds the GIL.
         """
         super().on_accepted(pid, time_accepted)
+        note_started(self)
         self.stop_waiting()
         if parking := get_parking(self._its_consumer):
             parking.note_start(self)

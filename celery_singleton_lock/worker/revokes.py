@@ -18,21 +18,35 @@ from ..messages.delivery import running_consumer
 from ..messages.headers import read_reserved_keys
 from ..state import consumer_state
 from .databases import reopen_dropped_connections
-from .received import all_received, received
+from .received import all_received, received, show_running_to_celery
 from .waiting.parking import get_parking
 
 
 def install_revoke_hooks() -> None:
-    """Wrap Celery's remote commands that revoke runs, to free at once what is kept for them."""
+    """Wrap Celery's remote commands that revoke runs, and the one that looks them up."""
     from celery.worker.control import Panel  # only workers need it
 
-    for name, revoked in (
-        ("revoke", _revoked_by_id),
-        ("terminate", _revoked_by_id),
-        ("revoke_by_stamped_headers", _revoked_by_stamp),
+    for name, wrap in (
+        ("revoke", partial(_with_cleanup, revoked=_revoked_by_id)),
+        ("terminate", partial(_with_cleanup, revoked=_revoked_by_id)),
+        ("revoke_by_stamped_headers", partial(_with_cleanup, revoked=_revoked_by_stamp)),
+        ("query_task", _finding_bodies),
     ):
-        if not hasattr(Panel.data[name], "singleton_own"):  # not wrapped yet
-            Panel.data[name] = _with_cleanup(Panel.data[name], revoked)
+        command = Panel.data[name]
+        if not hasattr(command, "singleton_own"):  # not wrapped yet
+            Panel.data[name] = wrap(command)
+            Panel.data[name].singleton_own = command
+
+
+def _finding_bodies(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap ``query_task``, or ``singleton release`` could take a running task for a dead one."""
+
+    @wraps(command)
+    def command_with_hook(*args: Any, **kwargs: Any) -> Any:
+        show_running_to_celery()
+        return command(*args, **kwargs)
+
+    return command_with_hook
 
 
 def _revoked_by_id(task_id: Any = None, **_: Any) -> list[Any]:
@@ -66,6 +80,7 @@ def _with_cleanup(
     @wraps(command)
     def command_with_hook(state: Any, *args: Any, **kwargs: Any) -> Any:
         reopen_dropped_connections()  # Celery stores REVOKED
+        show_running_to_celery()
         answer = command(state, *args, **kwargs)
         if revoked is _revoked_by_id and (record := consumer_state(state.consumer).revoke_record):
             record.add(maybe_list(kwargs.get("task_id")) or ())
@@ -76,7 +91,6 @@ def _with_cleanup(
                 parking.send_without_lock(request)
         return answer
 
-    command_with_hook.singleton_own = command  # type: ignore[attr-defined]
     return command_with_hook
 
 

@@ -58,7 +58,7 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
     tasks = tasks_that_lock(app)
     yield from _on_bodies_without_lock(worker, tasks, names)
     pool = pool_named(pool_name(worker.pool_cls))
-    if not pool.enforced(worker.time_limit, worker.soft_time_limit):
+    if not pool.enforced(worker.time_limit):
         yield from on_missing_time_limits(pool, tasks, app.amqp.queues.consume_from, names)
     with app.connection_for_read() as connection:  # does not connect
         transport = connection.transport.driver_type
@@ -168,26 +168,22 @@ def _on_bodies_without_lock(worker: Any, tasks: Sequence[Any], names: Names) -> 
 def on_missing_time_limits(
     pool: Pool, tasks: Sequence[Any], queues: Collection[str], names: Names | None = None
 ) -> Iterator[str]:
-    """Warn of the tasks that have no time limit of their own which ``pool`` enforces.
+    """Warn of the tasks that have no hard limit of their own which ``pool`` enforces.
 
     Tasks that are routed to another queue than the worker's ``queues`` are left out.
     """
     endless = [
         task
         for task in tasks
-        if not pool.enforced(task.time_limit, task.soft_time_limit)
-        and _configured_queue(task) in (None, *queues)
+        if not pool.enforced(task.time_limit) and _configured_queue(task) in (None, *queues)
     ]
     if not endless:
         return
     fact = f"No time limit applies to {(names or _names)(endless)}"
     if pool.has_time_limit:
-        soft = (
-            "" if pool.has_soft_time_limit else f". The {pool.name} pool ignores soft time limits"
-        )
         yield (
             f"{fact}, so a task that hangs would hold its lock forever. Set task_time_limit, or "
-            f"time_limit on the task{soft}"
+            "time_limit on the task. A soft time limit is not enough, because a task can catch it"
         )
         return
     cause = "is not known to enforce" if pool.has_time_limit is None else "does not enforce"

@@ -12,6 +12,7 @@ from celery.exceptions import CeleryCommandException
 from celery.signals import worker_ready
 from celery.worker import state
 
+from ..app.commands import app_name
 from ..app.locks import AppLocks
 from ..compatibility import explain, missing
 from ..errors import ConfigurationError, SingletonError
@@ -20,6 +21,7 @@ from ..internals import keep_if_sent_to_child
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import is_enabled
 from ..options.lookalikes import warn_of_missing_bases
+from ..state import app_state
 from . import startup_warnings
 from .pools import pool_name
 from .request import SingletonRequest
@@ -82,6 +84,8 @@ class StoreCheck(bootsteps.StartStopStep):
             _check_names("address")
             raise
         locks.stop_flag.set(False)
+        app_state(worker.app).worker_time_limits = worker.time_limit, worker.soft_time_limit
+        app_state(worker.app).typed_name = app_name(worker.app)
         locks.store.close()  # the first children that are forked need not inherit a connection
         logger.info("Singleton locks are stored in %s", locks)
         for line in (*startup_warnings.on_tasks(worker), *concerns):

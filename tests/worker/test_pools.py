@@ -30,7 +30,7 @@ def test_each_pool_enforces_the_time_limits_listed_in_the_table(
     shared_worker, history, new_label, pool
 ):
     worker, table = shared_worker(pool), pool_named(pool_name(pool))
-    limits = {"time_limit": table.has_time_limit, "soft_time_limit": table.has_soft_time_limit}
+    limits = {"time_limit": table.has_time_limit, "soft_time_limit": pool == "prefork"}
 
     for limit, is_enforced in limits.items():
         label = new_label()

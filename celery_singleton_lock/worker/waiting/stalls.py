@@ -1,12 +1,13 @@
 """Looks at runs that have been parked for long, because their lock may never come.
 
-There are two cases:
+There are three cases:
 
 - The lock is kept for a run that has ended: Redis has restarted from an older snapshot, and does
   not know the end. Then the first waiting run goes to the pool, asks for the lock again, and frees
   it.
 - The lock is held by a run that has led to the waiting one, and may wait for its result. Then
   neither of them ends. All that the worker can do is to log a warning.
+- The holder has run for longer than it should, and may be hanging. That gets a warning too.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Any
 from ...app.events import LONG_WAIT, warn_of_deadlock
 from ...app.locks import AppLocks
 from ...app.orphans import KeptLock, is_orphaned
+from ...app.overdue import exceeded_time, warn_if_overdue
 from ...errors import Holder, StoreError
 from ...escaping import task_id_str
 from ...forks import without_forks
@@ -92,7 +94,7 @@ class StallCheck:
         try:
             for key, requests in waiting.items():
                 doze = self._dozes.of(key)
-                if doze and not (doze.holder and self._stalled_waiters(key, doze.holder, requests)):
+                if doze and not (doze.holder and self._is_suspect(key, doze.holder, requests)):
                     continue
                 holder = self._locks.store.status(key).holder
                 self._refusals.note_success(key)
@@ -103,6 +105,11 @@ class StallCheck:
         finally:
             self._is_checking = False
 
+    def _is_suspect(self, key: str, holder: Holder, requests: Sequence[Any]) -> bool:
+        first = requests[0]
+        is_overdue = exceeded_time(first.task, key, holder, first.time_limits) > 0
+        return is_overdue or bool(self._stalled_waiters(key, holder, requests))
+
     def _judge(self, key: str, holder: Holder, requests: Sequence[Any]) -> None:
         """Act if ``requests`` may wait for ever for this holder's lock.
 
@@ -110,6 +117,7 @@ class StallCheck:
         the lock seems kept for a run that has ended, send the first waiting run to the pool, once
         per holder. There, it asks for the lock again, and can free it.
         """
+        warn_if_overdue(requests[0].task, key, holder, requests[0].time_limits)
         for request in self._stalled_waiters(key, holder, requests):
             if holder.state == "held":
                 self._warned.add(request)

@@ -76,7 +76,7 @@ def test_a_run_that_has_survived_terminate_keeps_its_lock(singleton_says, app, t
     ("pool", "limit", "is_enforced"),
     [
         ("prefork", "time_limit", True),
-        ("prefork", "soft_time_limit", True),
+        ("prefork", "soft_time_limit", False),
         ("gevent", "time_limit", True),
         ("gevent", "soft_time_limit", False),
         *[(kind, "time_limit", False) for kind in ("thread", "solo", "eventlet", "shop.pool")],

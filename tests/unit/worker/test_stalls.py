@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from celery import Celery
 
 from celery_singleton_lock.errors import Holder, StoreError
 from celery_singleton_lock.locking.stores.base import Claimant, Doze, LockRequest
@@ -17,6 +18,7 @@ from celery_singleton_lock.worker.received import ancestor_ids, note_received
 from celery_singleton_lock.worker.waiting import stalls
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.stalls import StallCheck
+from fake_clock import FakeClock
 
 KEY = "singleton:{7}:1:report:42"
 
@@ -25,10 +27,13 @@ class Request:
     """Of a run that a worker has received."""
 
     name, worker_pid = "report", None
+    time_limits = None
 
     def __init__(self, task_id, parent_id=None, root_id=None):
         self.id, self.parent_id, self.root_id = task_id, parent_id, root_id or task_id
         self.request_dict = {}
+        app = Celery(set_as_current=False, changes={"singleton_store_url": "memory://"})
+        self.task = SimpleNamespace(app=app, name=self.name, time_limit=None, soft_time_limit=None)
 
 
 def holder(task_id, worker="celery@here", pid=7):
@@ -106,3 +111,19 @@ def test_a_dozing_process_queries_the_store_only_if_the_holder_may_be_an_ancesto
         questions,
         warnings,
     )
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_dozing_process_reports_an_overdue_holder_only_if_that_is_still_there(caplog, has_left):
+    store = MemoryStore(clock=FakeClock())  # which is decades behind
+    store.acquire(LockRequest(KEY, "x", 60.0, Claimant("x", "celery@here", 7)))
+    dozes = Dozes()
+    dozes.ask(KEY)
+    dozes.begin(KEY, Doze(8.0, holder=store.holder(KEY)))
+    locks = SimpleNamespace(store=store, background=SimpleNamespace(run=lambda job: job()))
+    if has_left:
+        store.release(KEY, "x")
+
+    StallCheck(locks, Mock(), dozes).check({KEY: [Request("a")]})
+
+    assert ("may be hanging" in caplog.text) != has_left

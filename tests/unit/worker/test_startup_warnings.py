@@ -76,11 +76,10 @@ def test_a_worker_warns_of_an_unknown_pool(app, package, is_known):
     assert any(line.startswith("The pool x.Pool is not") for line in lines) != is_known
 
 
-@pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
-def test_a_worker_warns_of_tasks_without_a_time_limit(app, limit):
+def test_a_worker_warns_of_tasks_without_a_time_limit(app):
     for name in ("shop.a", "shop.b", "shop.c", "shop.d", "shop.e"):
         add(app, name)
-    add(app, "shop.ended", **{limit: 60})
+    add(app, "shop.ended", time_limit=60)
     add(app, "shop.plain", base=Task)
 
     (line,) = said(app)
@@ -92,11 +91,10 @@ def test_a_worker_warns_of_tasks_without_a_time_limit(app, limit):
     assert "task_time_limit" in line
 
 
-@pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
-def test_a_worker_wide_time_limit_silences_the_warning(app, limit):
+def test_a_worker_wide_time_limit_silences_the_warning(app):
     add(app, "shop.a")
 
-    assert said(app, **{limit: 60}) == []
+    assert said(app, time_limit=60) == []
 
 
 def test_the_workers_time_limit_applies_only_to_tasks_without_their_own(app):
@@ -118,7 +116,7 @@ def pool_in(module):
 @pytest.mark.parametrize(
     ("module", "enforced", "remedy"),
     [
-        ("celery.concurrency.prefork", ("time_limit", "soft_time_limit"), None),
+        ("celery.concurrency.prefork", ("time_limit",), "A soft time limit is not enough"),
         ("celery.concurrency.gevent", ("time_limit",), "Set task_time_limit"),
         ("celery.concurrency.thread", (), "--pool prefork"),
         ("celery.concurrency.solo", (), "--pool prefork"),
