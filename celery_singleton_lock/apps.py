@@ -1,4 +1,4 @@
-"""The package as a Django app, which adds a system check. Only this needs Django.
+"""The package as a Django app, which adds system checks. Only this needs Django.
 
 ::
 
@@ -13,22 +13,38 @@ from typing import Any
 
 from celery import current_app
 from django.apps import AppConfig
+from django.conf import settings
 from django.core import checks
 
 from .compatibility import explain, missing
 from .errors import ConfigurationError
+from .escaping import MUTED, TO_UNMUTE, are_loggers_muted
 from .internals import django_fixups
 from .options.parsing import errors_deferred
 
 
 class SingletonConfig(AppConfig):
-    """Has ``manage.py check`` report every task whose lock options are wrong."""
+    """Has ``manage.py check`` report wrong lock options, and muted loggers."""
 
     name = "celery_singleton_lock"
 
     def ready(self) -> None:
-        """Register the check."""
+        """Register the checks."""
         checks.register(check_options)
+        checks.register(_check_logging)
+
+
+def _check_logging(**_: Any) -> list[checks.CheckMessage]:
+    """Warn if ``LOGGING`` disables our loggers in a worker, which imports us before Django."""
+    config = settings.LOGGING
+    is_muted = are_loggers_muted()
+    if config and settings.LOGGING_CONFIG == "logging.config.dictConfig":
+        is_named = SingletonConfig.name in config.get("loggers", ())
+        if config.get("disable_existing_loggers", True) and not is_named:
+            is_muted = True
+    if not is_muted:
+        return []
+    return [checks.Warning(f"{MUTED}.", hint=f"{TO_UNMUTE}.", id="celery_singleton_lock.W003")]
 
 
 def check_options(**_: Any) -> list[checks.CheckMessage]:

@@ -116,3 +116,14 @@ def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
     is_ours = threading.current_thread().name.startswith("singleton-")
     with without_forks() if is_ours else nullcontext():
         type(logger).handle(logger, record)
+
+
+MUTED = "The warnings of celery-singleton-lock are not logged, because of disable_existing_loggers"
+TO_UNMUTE = 'Add "celery_singleton_lock": {} to the "loggers" of your logging configuration'
+
+
+def are_loggers_muted() -> bool:
+    """Whether logging was configured after our loggers were made, and has disabled them."""
+    loggers = logging.root.manager.loggerDict.copy()
+    ours = (logger for name, logger in loggers.items() if name.startswith(f"{__package__}."))
+    return any(getattr(logger, "disabled", False) for logger in ours)

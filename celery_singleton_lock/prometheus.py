@@ -19,6 +19,7 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
 from .app.locks import AppLocks
+from .app.schedules import beat_intervals
 from .escaping import escape, get_logger, shorten
 from .inspection import Locks
 from .locking.keys import name_and_digest
@@ -256,7 +257,21 @@ class _Watch(Collector):
             oldest.add_metric([name], max(0.0, time.time() - min(since)) if since else 0.0)
             runnable.add_metric([name], sum(map(_runnable, its_locks)))
             for_rate.add_metric([name], sum(e.waiting for e in its_locks if e.is_rate_limited))
-        return iter((held, waiting, oldest, holders, runnable, for_rate))
+        return iter((held, waiting, oldest, holders, runnable, for_rate, *self._intervals()))
+
+    def _intervals(self) -> list[GaugeMetricFamily]:
+        """If the app has a schedule: the gauge by which an alert knows how often tasks are due."""
+        gauge = GaugeMetricFamily(
+            "celery_singleton_interval_seconds",
+            "Longest time between two scheduled calls",
+            labels=["task"],
+        )
+        by_task = defaultdict(list)
+        for interval in beat_intervals(self._app):
+            by_task[_label(interval.task_name)].append(interval.longest)
+        for name, of_entries in by_task.items():
+            gauge.add_metric([name], min(of_entries))
+        return [gauge] if by_task else []
 
 
 def _runnable(lock: LockSnapshot) -> int:

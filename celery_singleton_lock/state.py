@@ -61,6 +61,8 @@ class AppState:
     worker_time_limits: tuple[float | None, float | None] = None, None
     #: Likewise what follows ``celery -A``, for the threads that cannot see the command line.
     typed_name: str = ""
+    #: Lock name → the priorities of the calls that have waited in this worker.
+    waiting_priorities: dict[str, list[Any]] = field(default_factory=dict)
     #: Queue that has just refused a message → until when it is not tried, and what to raise.
     refusing_queues: dict[str, tuple[float, type[RequeueError]]] = field(default_factory=dict)
     #: Until when commands, metrics and the admin do not ask a broker that has failed.

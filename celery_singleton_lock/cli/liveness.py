@@ -27,6 +27,8 @@ from .workflows import WAITS, find_queued_steps
 RUNS, DEAD, SILENT, GONE, UNKNOWN = "runs", "dead", "silent", "gone", "unknown"
 #: Workers have no remote control, and the run has missed no renewal of its lock.
 RENEWS = "renews"
+#: The run held its lock when that was read, and has released it since.
+ENDED = "ended"
 #: A lock is renewed after a third of its ttl. If less than this part is left, a renewal was missed.
 RENEWED = 0.55
 #: Seconds between two looks at a lock whose worker does not answer.
@@ -74,10 +76,23 @@ class RunStates:
                 self._has_asked = False
         #: Key and holder of a workflow in which nothing ran → its state, and the reason for that.
         self._findings: dict[tuple[str, Holder | None], tuple[str, str]] = {}
+        #: Key and holder of each run that has ended normally since its lock was read.
+        self._ended: set[tuple[str, Holder | None]] = set()
+        self._look_again([row for row in found if not row.workflow and self.of(row) == GONE])
         if idle := [
             status for status in found if status.workflow and self.of(status) in (DEAD, GONE)
         ]:
             self._find_steps(idle, seconds, began_at)
+
+    def _look_again(self, denied: list[LockSnapshot]) -> None:
+        """Read these locks again, because a short run ends before its worker has been asked."""
+        if not denied:
+            return
+        latest = Locks(self._app).seats([status.key for status in denied])
+        for status, seats in zip(denied, latest, strict=True):
+            still_held = [seat.holder for seat in seats if seat.holder.state == "held"]
+            if status.holder not in still_held:
+                self._ended.add((status.key, status.holder))
 
     def _find_steps(self, idle: list[LockSnapshot], seconds: float, began_at: float) -> None:
         """Look for signs of life of the workflows in which nothing runs."""
@@ -117,9 +132,10 @@ class RunStates:
     def of(self, status: LockSnapshot) -> str:
         """Whether the lock's holder still runs; empty unless the lock's state is ``"held"``.
 
-        If its worker has answered: ``RUNS`` or ``GONE``. Otherwise ``DEAD`` if a renewal was
-        missed, else ``SILENT``, or ``UNKNOWN`` if the broker is down, or ``RENEWS`` without remote
-        control. A workflow in which nothing runs has a state of :mod:`.workflows`, or is ``DEAD``.
+        If its worker has answered: ``RUNS``, ``ENDED`` or ``GONE``. Otherwise ``DEAD`` if a renewal
+        was missed, else ``SILENT``, or ``UNKNOWN`` if the broker is down, or ``RENEWS`` without
+        remote control. A workflow in which nothing runs has a state of :mod:`.workflows`, or is
+        ``DEAD``.
         """
         flow = status.workflow
         if flow is None:
@@ -142,6 +158,8 @@ class RunStates:
             return ""
         if not holder.task_id:  # a manual lock: there is no run to ask a worker about
             return DEAD if self._has_missed(status) else UNKNOWN
+        if (status.key, holder) in self._ended:
+            return ENDED
         if holder.worker in self._answers:
             is_revoked = holder.task_id in self._revoked.get(holder.worker, ())
             has_survived = is_revoked and not self._has_missed(status)
@@ -233,11 +251,13 @@ def _left(status: LockSnapshot) -> float:
 
 def is_alive(run_state: str) -> bool | None:
     """Whether the run is alive, for programs; ``None`` if that is unknown, or there is no run."""
-    return {RUNS: True, RENEWS: True, WAITS: True, DEAD: False, GONE: False}.get(run_state)
+    if run_state in (RUNS, RENEWS, WAITS, ENDED):
+        return True
+    return False if run_state in (DEAD, GONE) else None
 
 
 def describe(run_state: str, status: LockSnapshot) -> str:
-    """What is wrong with the holder, one fact a line; empty if it is alive or nothing is known."""
+    """What has become of the holder, one fact a line; empty if it runs or nothing is known."""
     left, what = span(_left(status)), "its seat" if status.is_shared else "the lock"
     return {
         DEAD: lines(
@@ -245,5 +265,6 @@ def describe(run_state: str, status: LockSnapshot) -> str:
             "On any pool but prefork, the task may instead be blocking its process while it runs",
         ),
         SILENT: f"Its worker is not responding. If it has crashed, {what} expires in {left}",
+        ENDED: "It has finished in the meantime",
         GONE: "Its worker responds, but is not running that task",
     }.get(run_state, "")

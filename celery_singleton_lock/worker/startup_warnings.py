@@ -9,7 +9,8 @@ from typing import Any
 from celery import Task
 from celery.app import routes
 
-from ..escaping import shorten
+from ..app.schedules import beat_intervals
+from ..escaping import MUTED, TO_UNMUTE, are_loggers_muted, shorten
 from ..internals import is_of_package
 from ..messages.broker import has_one_active_consumer, has_quorum_queues, read_visibility_timeout
 from ..messages.other_brokers import is_untested
@@ -42,11 +43,13 @@ def on_setup(worker: Any) -> Iterator[str]:
 
     They include some that would be too much for the log at each start.
     """
-    lines = (
+    lines = [
         *warn_of_missing_bases(worker.app),
         *_on_tasks(worker, _names),
         *_on_losses(worker.app, _names),
-    )
+    ]
+    if are_loggers_muted():
+        lines.append(f"{MUTED}. {TO_UNMUTE}")
     return (add_namespace(worker.app, line) for line in lines)
 
 
@@ -68,6 +71,7 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
     if transport == "redis":
         visibility = read_visibility_timeout(app.conf.broker_transport_options)
         yield from _on_visibility(worker, tasks, visibility, names)
+    yield from _on_schedules(tasks)
     yield from _on_shared_rates(tasks, names)
     yield from _on_shared_headers(tasks, names)
     yield from _on_interrupts(worker, pool, tasks, names)
@@ -110,6 +114,29 @@ def _on_interrupts(worker: Any, pool: Pool, tasks: Sequence[Any], names: Names) 
             f"A newer call may fail to interrupt {names(tasks)}: this worker receives no messages "
             f"while it is fully busy, because {cause}"
         )
+
+
+def _on_schedules(tasks: Sequence[Any]) -> Iterator[str]:
+    """Warn of a window or a minimum hold that reaches to the task's next scheduled call."""
+    for task in tasks:
+        options = task._singleton_options
+        seconds = options.lock_duplicate_window or options.lock_min_hold_from_start
+        if not seconds:
+            continue
+        if options.lock_duplicate_window:
+            option = "lock_duplicate_window"
+        else:
+            option = "lock_min_hold_from_start"
+        for interval in beat_intervals(task.app, task.name):
+            if seconds >= interval.shortest:
+                yield (
+                    f"Scheduled calls of {task.name} can be skipped or delayed although nothing "
+                    f"is running, because its {option} ({seconds:.10g} s) is not shorter than "
+                    f"the interval of {interval.entry_name!r} in beat_schedule "
+                    f"({interval.shortest:.10g} s). Replace it with "
+                    f"lock_duplicate_window={0.75 * interval.shortest:.10g}, or schedule the "
+                    "task less often"
+                )
 
 
 def _on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:
@@ -194,15 +221,19 @@ def on_missing_time_limits(
     )
 
 
-def _configured_queue(task: Any) -> str | None:
-    """The queue that the task's ``queue`` or a mapping in ``task_routes`` names, if any.
+def configured_route(task: Any) -> dict[str, Any]:
+    """The options that a mapping in ``task_routes`` gives the task.
 
     Routers that are functions are not asked, because they expect the arguments of a call.
     """
     routers = routes.prepare(task.app.conf.task_routes)
     found = (router(task.name) for router in routers if isinstance(router, routes.MapRoute))
-    route: dict[str, Any] = next(filter(None, found), {})
-    queue = getattr(task, "queue", None) or route.get("queue")
+    return next(filter(None, found), {})
+
+
+def _configured_queue(task: Any) -> str | None:
+    """The queue that the task's ``queue`` or its route names, if any."""
+    queue = getattr(task, "queue", None) or configured_route(task).get("queue")
     return str(getattr(queue, "name", queue)) if queue else None
 
 

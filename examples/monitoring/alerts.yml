@@ -145,3 +145,41 @@ groups:
           description: |
             The lock may still be paused, or no worker may be consuming the queue. To find out, run:
             celery -A shop singleton why '{{ $labels.task | reReplaceAll "'" "'\\''" }}'
+
+      # When each periodic task was last seen running. The first of these that has a value counts:
+      # now, if it has just acquired a lock (new series as above) or holds one; this rule's own last
+      # value; now, if a worker reports the task for the first time. Tasks without a lock get none.
+      - record: task:celery_singleton_last_run:timestamp
+        expr: |
+          (
+            time() * group by (task) (
+              increase(celery_singleton_acquired_total[2m]) > 0
+              or (celery_singleton_acquired_total > 0 unless celery_singleton_acquired_total offset 2m)
+              or celery_singleton_holders > 0
+            )
+            or max by (task) (last_over_time(task:celery_singleton_last_run:timestamp[1h]))
+            or time() * group by (task) (celery_singleton_acquired_total)
+          )
+          and on (task) last_over_time(celery_singleton_interval_seconds[1h])
+
+      # The exporter reports the intervals in beat_schedule. For each task that is scheduled somewhere
+      # else, such as in a database, add a rule like this one:
+      #
+      # - record: celery_singleton_interval_seconds
+      #   expr: vector(3600)
+      #   labels:
+      #     task: shop.hourly_report
+
+      # Half an interval allows for a slow queue, and the 2 minutes for a deploy.
+      - alert: CeleryPeriodicTaskNotRunning
+        expr: |
+          time() - task:celery_singleton_last_run:timestamp
+          > on (task) 1.5 * max by (task) (celery_singleton_interval_seconds) + 120
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.task }} has not run for {{ $value | humanizeDuration }}"
+          description: |
+            Beat or the workers may be down, or the task may still be paused, reserved or locked.
+            To look at its locks, run:
+            celery -A shop singleton why '{{ $labels.task | reReplaceAll "'" "'\\''" }}'

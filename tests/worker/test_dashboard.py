@@ -42,6 +42,7 @@ def own_settings(settings, store):
         "singleton_store_url": patient(store.url()),
         "task_default_queue": f"dashboard-{uuid4().hex[:12]}",
         "include": ["dashboard_tasks"],
+        "beat_schedule": {"often": {"task": "dashboard_tasks.notify", "schedule": 1}},
     }
 
 
@@ -164,6 +165,11 @@ def test_each_alert_fires_when_its_fault_is_caused(monitored, send, caller, stor
     monitored.start_worker()
     is_silent("CeleryLockWorkerDown", "CeleryLockExporterDown", "CeleryLockLineStuck")
 
+    # No beat sends a scheduled task, until this test does.
+    fires("CeleryPeriodicTaskNotRunning", task="dashboard_tasks.notify")
+    send("notify")
+    is_silent("CeleryPeriodicTaskNotRunning")
+
     # Somebody forgets a pause.
     gate = new_label()
     key = send("key_of_export", gate).get(DEADLINE)
@@ -230,6 +236,15 @@ LINE = {
     'celery_singleton_waiting_for_rate{task="t"}': "0x60",
     'celery_singleton_holders{task="t"}': "0x60",
 }
+STOPPED = "CeleryPeriodicTaskNotRunning"
+
+
+def periodic(seconds, acquired, **more):
+    """A task with this interval, for three days, and its count of acquired locks."""
+    series = {"interval_seconds": f"{seconds}x4320", "acquired_total": acquired, **more}
+    return {f'celery_singleton_{name}{{task="t"}}': values for name, values in series.items()}
+
+
 #: Too slow to cause for real. Name → (rule, a sample a minute, minute → whether it fires).
 #: "0x20" is 21 zeros, and "_x20" is 20 minutes without a sample.
 HISTORIES = {
@@ -290,6 +305,26 @@ HISTORIES = {
         },
         {20: False, 22: True},
     ),
+    "a periodic task stops, and runs again": (
+        STOPPED,
+        periodic(60, "0+1x20 20x99 21+1x10"),
+        {**dict.fromkeys(range(24), False), 26: True, 120: True, 122: False},
+    ),
+    "a periodic task has never run": (STOPPED, periodic(60, "0x20"), {3: False, 5: True}),
+    "its workers are gone": (STOPPED, periodic(60, "0+1x20 stale"), {22: False, 200: True}),
+    "a night is missed": (
+        STOPPED,
+        periodic(86400, "0x9 1x1439 2x2800"),
+        {1449: False, 2900: False, 3700: True},
+    ),
+    "each run is on a new worker": (
+        STOPPED,
+        periodic(3600, "1 1 stale _x57 1 1 stale _x57 1 1 stale"),
+        {119: False, 179: False},
+    ),
+    "a run outlasts its interval": (STOPPED, periodic(60, "1x20", holders="1x20"), {20: False}),
+    "a periodic task has no lock": (STOPPED, periodic(60, "_"), {20: False}),
+    "a task is not periodic": (STOPPED, periodic(60, "1x20", interval_seconds="_"), {20: False}),
     "a line does not move": ("CeleryLockLineStuck", LINE, {14: False, 15: True}),
     "a line of very short tasks": (
         "CeleryLockLineStuck",

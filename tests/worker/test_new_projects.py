@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from pages import ROOT, blocks
+from tiers import SLOW, row
 from waiting import DEADLINE
 
 PAGE = ROOT / "docs" / "how-to" / "test-your-tasks.md"
@@ -81,3 +82,26 @@ def test_the_django_check_warns_if_there_is_no_celery_app(tmp_path):
     )
 
     assert "celery_singleton_lock.W001" in output[0]
+
+
+@pytest.mark.parametrize(
+    ("config", "is_muted"),
+    [
+        ({"loggers": {"celery": {}}}, True),
+        ({"loggers": {"celery_singleton_lock": {}}}, False),
+        row(SLOW, {"disable_existing_loggers": False}, False),
+    ],
+)
+def test_the_check_and_doctor_say_if_logging_mutes_the_package(
+    project, private_server, config, is_muted
+):
+    with (project / "shop" / "settings.py").open("a") as settings:
+        settings.write(f"\nLOGGING = { {'version': 1, **config} }")
+        settings.write(f"\nCELERY_BROKER_URL = {private_server.url()!r}")
+
+    check, exit_code = run(project, "manage.py", "check")
+    doctor, _ = run(project, "-m", "celery", "-A", "shop", "singleton", "doctor", "-t", "0.1")
+
+    remedy = 'Add "celery_singleton_lock": {} to the "loggers"'
+    assert "No worker responded" in doctor
+    assert (remedy in check, remedy in doctor, exit_code) == (is_muted, is_muted, 0)

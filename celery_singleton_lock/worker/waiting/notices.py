@@ -8,19 +8,29 @@ from typing import Any
 from ...app.events import emit, log_fields
 from ...escaping import get_logger, task_id_str
 from ...signals import lock_refused
-from ...state import task_state
+from ...state import app_state, task_state
 from ..brokers.base import fetched_from
+from ..startup_warnings import configured_route
 
 logger = get_logger(__name__)
 
 
 def warn_of_priority(app: Any, task_name: str, message: Any) -> None:
-    """Warn once for each task that a message has to wait, and that its priority is ignored."""
-    task = app.tasks.get(task_name) if message.properties.get("priority") else None
+    """Warn once for each task that a message has to wait, and that its priority is ignored.
+
+    A default priority makes no difference, unless other calls that have waited had another.
+    """
+    task = app.tasks.get(task_name)
     options = getattr(task, "_singleton_options", None)
     if not options or options.lock_order == "priority" or options.policy.drops_duplicates:
         return
-    if "priority" not in task_state(task).warned:
+    priority = message.properties.get("priority") or 0
+    seen = app_state(app).waiting_priorities.setdefault(options.lock_name, [])
+    if priority in seen or "priority" in task_state(task).warned:
+        return
+    seen.append(priority)
+    defaults = 0, task.priority, configured_route(task).get("priority")
+    if len(seen) > 1 or priority not in defaults:
         task_state(task).warned.add("priority")
         logger.warning(
             "A call of task %s has a priority, but has to wait for its lock. Waiting calls "

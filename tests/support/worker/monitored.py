@@ -27,7 +27,7 @@ from worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
 FOLDER = ROOT / "examples" / "monitoring"
 ALERTS = FOLDER / "alerts.yml"
 (GROUP,) = yaml.safe_load(ALERTS.read_text("utf-8"))["groups"]
-RULES = {rule["alert"]: rule for rule in GROUP["rules"]}
+RULES = {rule["alert"]: rule for rule in GROUP["rules"] if "alert" in rule}
 DASHBOARD = json.loads((FOLDER / "dashboard.json").read_text("utf-8"))
 PANELS = {panel["title"]: panel for panel in DASHBOARD["panels"] if panel["type"] != "row"}
 VARIABLES = {variable["name"]: variable for variable in DASHBOARD["templating"]["list"]}
@@ -35,7 +35,11 @@ VARIABLES = {variable["name"]: variable for variable in DASHBOARD["templating"][
 #: The names of the two groups of rules that Prometheus evaluates side by side.
 SHIPPED, SHORTENED = GROUP["name"], "shortened"
 #: The shortened rules have no ``for``, and these thresholds. Nothing else differs.
-SHORTER = {"CeleryLockHeldTooLong": ("> 300", "> 1"), "CeleryLockWaitTooLong": ("> 60", "> 0.5")}
+SHORTER = {
+    "CeleryPeriodicTaskNotRunning": ("+ 120", ""),
+    "CeleryLockHeldTooLong": ("> 300", "> 1"),
+    "CeleryLockWaitTooLong": ("> 60", "> 0.5"),
+}
 
 
 def _shortened(rule: dict[str, Any]) -> dict[str, Any]:
@@ -140,7 +144,7 @@ class Monitored:
         """The pending and firing alerts of each rule that has any."""
         rules = self._group(group)["rules"]
         assert [rule["lastError"] for rule in rules if rule.get("lastError")] == []
-        return {rule["name"]: rule["alerts"] for rule in rules if rule["alerts"]}
+        return {rule["name"]: rule["alerts"] for rule in rules if rule.get("alerts")}
 
     def wait_for_evaluation(self, group: str) -> None:
         """Wait for an evaluation of the rules that has begun after this call."""

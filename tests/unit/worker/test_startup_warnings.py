@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from types import SimpleNamespace
 
 import celery
 import pytest
 from celery import Celery, Task
 from celery.concurrency import prefork
+from celery.schedules import crontab, schedule
 from kombu import Exchange, Queue
 
 from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.app.schedules import DAY, beat_intervals
 from celery_singleton_lock.worker.startup_warnings import on_tasks
 
 
 @pytest.fixture
 def app():
-    return Celery("advice", set_as_current=False, broker="redis://localhost:1", changes={})
+    own = {"beat_schedule": {}}  # all apps share Celery's default
+    return Celery("advice", set_as_current=False, broker="redis://localhost:1", changes=own)
 
 
 def said(app, time_limit=None, soft_time_limit=None, pool_cls=prefork.TaskPool):
@@ -210,3 +214,42 @@ def test_tasks_that_cannot_wait_in_line_are_named_with_the_reason(app, settings,
     assert [reason in line and "shop.shares, shop.waits that" in line for line in lines] == (
         [True] if reason else []
     )
+
+
+@pytest.mark.parametrize("option", ["lock_duplicate_window", "lock_min_hold_from_start"])
+@pytest.mark.parametrize(
+    ("when", "shortest", "longest"),
+    [
+        (60, 60, 60),
+        (2.5, 2.5, 2.5),
+        (timedelta(hours=1), 3600, 3600),
+        (schedule(90, relative=True), 90, 90),
+        (crontab(), 60, 60),
+        (crontab(minute="*/7"), 4 * 60, 7 * 60),
+        (crontab(minute=0, hour="1,23"), 2 * 3600, 22 * 3600),
+        (crontab(minute=0, hour=6, day_of_week="mon-fri"), DAY, 3 * DAY),
+        (crontab(minute=0, hour=6, day_of_week="sun"), 7 * DAY, 7 * DAY),
+        (crontab(minute=0, hour=6, day_of_month=1), 28 * DAY, 31 * DAY),
+    ],
+)
+def test_a_window_or_a_hold_has_to_be_shorter_than_the_interval(
+    app, option, when, shortest, longest
+):
+    for name, seconds in {"shop.equal": shortest, "shop.shorter": shortest - 1}.items():
+        add(app, name, **{option: seconds})
+        app.add_periodic_task(when, app.signature(name), name=name)
+    add(app, "shop.unscheduled", **{option: shortest})
+
+    (line,) = said(app, time_limit=60)
+
+    assert line.startswith("Scheduled calls of shop.equal can be skipped")
+    assert f"its {option} ({shortest} s)" in line
+    assert {interval.longest for interval in beat_intervals(app)} == {longest}
+
+
+@pytest.mark.parametrize("when", [None, "60", object(), type("Own", (schedule,), {})(60)])
+def test_a_schedule_without_a_known_interval_causes_no_warning(app, when):
+    add(app, "shop.a", lock_duplicate_window="1d")
+    app.conf.beat_schedule = {"a": {"task": "shop.a", "schedule": when}, "b": {}, "c": None}
+
+    assert said(app, time_limit=60) == []
