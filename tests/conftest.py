@@ -41,6 +41,7 @@ NIGHTLY_PARTS = (
     "sqs",
     "browser",
     "tenants",
+    "schedulers",
     "model",
     "slow",
 )

@@ -19,7 +19,7 @@ from .report import draw_picture, faults, json_line
 from .ways import EVERY, TAKES
 
 OVERLAP = f"Beat sends a task every {EVERY:g} s, and the task takes {TAKES:g} s"
-AWAY = "The same schedule, with the workers down for the first {:g} s"
+AWAY = "A quick task, with the workers down for the first {:g} s"
 
 
 def compare(seconds: float, away: float, output: Path) -> int:

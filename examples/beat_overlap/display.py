@@ -56,13 +56,13 @@ def outcome_table(title: str, outcomes: Sequence[Outcome]) -> Table:
     """One row per way; more than one at once is red."""
     table = Table(title=title, title_style="bold", box=box.SIMPLE_HEAD, collapse_padding=True)
     table.add_column("", no_wrap=True)
-    for heading in ("Sent", "Queued\nat start", "Ran", "Skipped", "Expired", "Most\nat once"):
+    for heading in ("Sent", "Queued\nat start", "Ran", "Skipped", "Most\nat once"):
         table.add_column(heading, justify="right")
     for outcome in outcomes:
         most = outcome.most_at_once
         table.add_row(
             *(outcome.way.label, str(len(outcome.fired)), str(outcome.waiting)),
-            *(str(len(outcome.bodies)), str(outcome.skipped), str(outcome.expired)),
+            *(str(len(outcome.bodies)), str(outcome.skipped)),
             f"[bold red]{most}[/]" if most > 1 else f"[green]{most}[/]",
         )
     return table
@@ -71,5 +71,5 @@ def outcome_table(title: str, outcomes: Sequence[Outcome]) -> Table:
 def _in_words(outcome: Outcome) -> str:
     return (
         f"  {outcome.way.label}: {len(outcome.fired)} sent, {len(outcome.bodies)} ran, "
-        f"{outcome.skipped} skipped, {outcome.expired} expired"
+        f"{outcome.skipped} skipped"
     )

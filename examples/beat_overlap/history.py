@@ -21,8 +21,7 @@ class Outcome:
         waiting: How many messages waited when the workers came (back).
         fired: When beat fired.
         bodies: The runs that have ended.
-        skipped: How many runs were skipped, because another one held the lock.
-        expired: How many messages were too old to be run.
+        skipped: How many runs were skipped.
     """
 
     way: Way
@@ -30,12 +29,11 @@ class Outcome:
     fired: Sequence[float]
     bodies: Sequence[Body]
     skipped: int
-    expired: int
 
     @property
     def received(self) -> int:
         """How many messages have reached a worker and come to an end there."""
-        return len(self.bodies) + self.skipped + self.expired
+        return len(self.bodies) + self.skipped
 
     @property
     def most_at_once(self) -> int:
@@ -56,7 +54,6 @@ class Outcome:
             "received": self.received,
             "ran": len(self.bodies),
             "skipped": self.skipped,
-            "expired": self.expired,
             "most_at_once": self.most_at_once,
             "overlaps": overlaps(self.bodies),
             "seconds": round(self.seconds, 3),
@@ -72,5 +69,4 @@ def read_outcome(way: Way, waiting: int = 0) -> Outcome:
         fired=[float(time) for time in client.lrange(tasks.key("fired", way.queue), 0, -1)],
         bodies=read_bodies(client, tasks.key("ran", way.queue)),
         skipped=int(client.llen(tasks.key("skipped", way.queue))),
-        expired=int(client.llen(tasks.key("expired", way.queue))),
     )

@@ -12,8 +12,6 @@ from .display import Display
 from .history import Outcome, read_outcome
 from .ways import EVERY, PARTS, Way
 
-#: Pool processes of each worker: enough for all copies that overlap while beat fires.
-SLOTS = 4
 #: Seconds that beat keeps sending after the workers are back.
 BACK_FOR = 3 * EVERY
 #: Seconds between two looks, and seconds without news until nothing is waited for any longer.
@@ -57,7 +55,7 @@ class _Part:
     def start_workers(self) -> None:
         self._waiting = [len(outcome.fired) for outcome in self.look()]
         for way in self._ways:
-            self._fleet.start_worker(way.queue, SLOTS, way.queue)
+            self._fleet.start_worker(way.queue, way.processes, way.queue)
         self._fleet.wait_until_ready()
 
     def start_beat(self) -> None:

@@ -37,14 +37,13 @@ def faults(outcomes: Sequence[Outcome]) -> list[str]:
     return [
         f"{outcome.way.name}: {outcome.most_at_once} runs at once"
         for outcome in outcomes
-        if outcome.way.task == "report" and outcome.most_at_once > 1
+        if outcome.way.task != "report_plain" and outcome.most_at_once > 1
     ]
 
 
 def _verdict(outcome: Outcome) -> str:
     counts = [f"{len(outcome.fired)} sent", f"{len(outcome.bodies)} ran"]
     counts += [f"{outcome.skipped} skipped"] if outcome.skipped else []
-    counts += [f"{outcome.expired} expired"] if outcome.expired else []
     if outcome.most_at_once > 1:
         counts.append(f"up to {outcome.most_at_once} at once")
     return ", ".join(counts)

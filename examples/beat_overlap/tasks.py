@@ -1,4 +1,4 @@
-"""A report that takes longer than its interval."""
+"""A periodic report: with the recipe, with the lock alone, and without a lock."""
 
 from __future__ import annotations
 
@@ -8,33 +8,39 @@ from typing import Any
 
 import redis
 from celery import Celery, Task, current_task
-from celery.signals import after_task_publish, beat_init, task_revoked
+from celery.signals import after_task_publish, beat_init
 
 from celery_singleton_lock import LockEvent, SingletonTask, lock_refused
 from timeline import write_body
 
-from .ways import TAKES
+from .ways import EVERY
 
 app = Celery("beat_overlap.tasks")
 app.config_from_object("beat_overlap.celeryconfig")
 
 
+@app.task(base=SingletonTask, lock_duplicate_window=0.75 * EVERY, time_limit=600)
+def report(way: str, seconds: float) -> None:
+    """The recipe. Skipped if a run is in progress, or if one has already done this call's work."""
+    write_report(way, seconds)
+
+
+@app.task(base=SingletonTask, time_limit=600)
+def report_without_window(way: str, seconds: float) -> None:
+    """Skipped only if a run is in progress."""
+    write_report(way, seconds)
+
+
 @app.task(base=Task)
-def report_plain(way: str) -> None:
+def report_plain(way: str, seconds: float) -> None:
     """Runs every time that beat sends it."""
-    write_report(way)
+    write_report(way, seconds)
 
 
-@app.task(base=SingletonTask)
-def report(way: str) -> None:
-    """Skipped if the previous run is still in progress."""
-    write_report(way)
-
-
-def write_report(way: str) -> None:
+def write_report(way: str, seconds: float) -> None:
     """The work that must not overlap."""
     start = time.monotonic()
-    time.sleep(TAKES)
+    time.sleep(seconds)
     write_body(client(), key("ran", way), current_task.request.hostname, start)
 
 
@@ -55,20 +61,13 @@ def count_fired(body: Any, **_: Any) -> None:
 
 @lock_refused.connect
 def count_skipped(sender: Any, event: LockEvent, **_: Any) -> None:
-    """The plugin's signal, sent in the process where the run found the lock held."""
+    """The plugin's signal, sent in the process where the run was refused."""
     if event.outcome == "skip":  # other policies send it too, and the run starts later
         client().rpush(key("skipped", sender.request.kwargs["way"]), event.task_id)
 
 
-@task_revoked.connect
-def count_expired(request: Any, expired: bool, **_: Any) -> None:
-    """Celery's signal, sent in the worker's main process, which runs nothing that is too old."""
-    if expired:
-        client().rpush(key("expired", request.kwargs["way"]), request.id)
-
-
 def key(kind: str, way: str) -> str:
-    """The key of one record of a way: ``fired``, ``ran``, ``skipped`` or ``expired``."""
+    """The key of one record of a way: ``fired``, ``ran`` or ``skipped``."""
     return f"{app.conf.broker_transport_options['global_keyprefix']}{kind}:{way}"
 
 

@@ -8,6 +8,8 @@ from typing import Any
 #: Seconds from one firing to the next, and seconds that the task takes.
 EVERY = 1.0
 TAKES = 2.8
+#: The task of the second part is quick, so that its runs would not overlap anyway.
+QUICK = 0.1
 
 
 @dataclass(frozen=True)
@@ -18,13 +20,15 @@ class Way:
         title: The start of its name in JSON.
         queue: Its queue, its worker, and the argument by which its runs are told apart.
         task: What beat fires.
-        expires: After so many seconds in the queue a message is too old to be run.
+        seconds: How long that takes.
+        processes: Of its worker. By default, enough for all runs that overlap.
     """
 
     title: str
     queue: str
     task: str
-    expires: float | None = None
+    seconds: float = TAKES
+    processes: int = 4
 
     @property
     def label(self) -> str:
@@ -41,8 +45,8 @@ class Way:
         return {
             "task": f"beat_overlap.tasks.{self.task}",
             "schedule": EVERY,
-            "kwargs": {"way": self.queue},
-            "options": {"queue": self.queue, "expires": self.expires},
+            "kwargs": {"way": self.queue, "seconds": self.seconds},
+            "options": {"queue": self.queue},
         }
 
 
@@ -53,8 +57,8 @@ PARTS = {
         Way("SingletonTask", "singleton", "report"),
     ),
     "away": (
-        Way("plain Task", "away-plain", "report_plain"),
-        Way("SingletonTask", "away-singleton", "report"),
-        Way("SingletonTask + expires", "away-expires", "report", expires=EVERY),
+        Way("plain Task", "away-plain", "report_plain", QUICK, processes=1),
+        Way("SingletonTask", "away-singleton", "report_without_window", QUICK, processes=1),
+        Way("SingletonTask + window", "away-window", "report", QUICK, processes=1),
     ),
 }

@@ -10,7 +10,6 @@ from __future__ import annotations
 import ssl
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
 from typing import NamedTuple
 
 import pytest
@@ -32,6 +31,7 @@ from fault_proxy import FaultProxy
 from fleets import ClusterFleet, SentinelFleet
 from patience import have_the_line_live_long
 from servers import LEAST_PRIVILEGES, hidden_shards, redis_or_skip
+from stopped_stores import new_stopped_store  # noqa: F401
 from stopped_time import StoppedTime
 
 #: What must be over soon there is the subject.
@@ -171,25 +171,6 @@ def let_time_pass(store_setup):
 @pytest.fixture
 def lose_data(store_setup):
     return store_setup.lose_data
-
-
-@pytest.fixture(params=["memory", "redis"])
-def new_stopped_store(request, monkeypatch) -> Iterator[Callable[[], tuple[LockStore, FakeClock]]]:
-    """Makes an empty store, and the clock by which alone its time passes. It ends the last one."""
-    if request.param == "memory":
-        yield lambda: (MemoryStore(clock=(clock := FakeClock())), clock)
-        return
-    server = request.getfixturevalue("redis_server")
-    with server.client() as client, closing(store_from_url(server.url(), "the test")) as store:
-        clock = StoppedTime(client)
-        clock.govern(redis_store, monkeypatch)
-
-        def empty():
-            clock.start_again()
-            return store, clock
-
-        yield empty
-        client.flushdb()  # by the real clock, these keys would live for a day
 
 
 @pytest.fixture(params=["brief", pytest.param("full", marks=pytest.mark.nightly(part="model"))])

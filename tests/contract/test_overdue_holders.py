@@ -10,7 +10,7 @@ import pytest
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.state import app_state
 from scope_fleet import dies
-from wall_clock import show_everywhere
+from stopped_stores import show_everywhere
 
 pytestmark = pytest.mark.quick
 

@@ -14,6 +14,7 @@ from local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
 from pages import ROOT, blocks
 from patience import patient
 from servers import rabbitmq_or_skip
+from stopped_stores import new_stopped_store  # noqa: F401
 from waiting import LOCK_TTL
 
 

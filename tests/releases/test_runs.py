@@ -152,3 +152,16 @@ def test_the_current_command_line_asks_workers_of_the_release_and_reads_their_an
     assert (found["state"], found["at"], found["lock"]["key"]) == ("waiting", WORKER, key)
     assert found["number"] == 1 + answers["singleton_parked, of a lock"]["ahead"]
     assert found["since"] == pytest.approx(time.time(), abs=60.0)
+
+
+def test_a_call_that_an_earlier_release_has_requeued_in_an_outage_is_not_skipped(earlier, release):
+    old_headers = released.module(release, f"{earlier.messages}.headers")
+    ours = headers.NEVER.in_outage(1.5).with_outage_requeue().next_header()
+
+    as_read = released.attribute(old_headers.Waiting, "from_headers")({headers.HEADER: ours})
+    theirs = released.attribute(as_read, "next_header")()
+
+    assert headers.Waiting.from_headers({headers.HEADER: ours}).is_only_delayed_by_outage
+    waiting = headers.Waiting.from_headers({headers.HEADER: theirs})
+    assert (waiting.requeues, waiting.away_since) == (2, 1.5)
+    assert not waiting.is_only_delayed_by_outage

@@ -37,7 +37,7 @@ def test_every_option_and_setting_is_documented():
 def test_the_documented_table_of_pools_matches_the_code():
     page = (ROOT / "docs" / "operations" / "pools.md").read_text("utf-8")
     rows = [line.strip("| ").split(" | ") for line in page.splitlines() if line.startswith("| ")]
-    abilities = [[cell.startswith("yes") for cell in row[1:]] for row in rows[1:4]]
+    abilities = [[cell.startswith("yes") for cell in row[1:]] for row in (rows[1], rows[3])]
 
     assert list(zip(rows[0], *abilities, strict=True)) == list(POOLS.values())
 

@@ -222,7 +222,7 @@ def test_beat_without_a_lock_starts_a_copy_before_the_last_one_has_ended(beat):
     assert runs["plain Task"]["most_at_once"] >= 2
 
 
-@pytest.mark.parametrize("name", ["SingletonTask", "SingletonTask, away"])
+@pytest.mark.parametrize("name", ["SingletonTask", "SingletonTask + window, away"])
 @by_the_clock
 def test_beat_with_a_lock_never_has_two_copies(beat, name):
     _, runs = beat
@@ -233,12 +233,12 @@ def test_beat_with_a_lock_never_has_two_copies(beat, name):
 
 
 @by_the_clock
-def test_beat_calls_that_waited_too_long_expire(beat):
+def test_only_the_window_skips_the_calls_that_have_piled_up(beat):
     _, runs = beat
+    with_window = runs["SingletonTask + window, away"]
 
-    assert runs["SingletonTask, away"]["expired"] == 0
-    assert runs["SingletonTask + expires, away"]["expired"] > 0
-    assert runs["SingletonTask + expires, away"]["overlaps"] == 0
+    assert runs["SingletonTask, away"]["skipped"] == 0
+    assert with_window["skipped"] >= with_window["waiting"] - 1 > 0
 
 
 @by_the_clock
@@ -247,7 +247,7 @@ def test_every_firing_of_beat_is_accounted_for(beat):
 
     assert len(runs) == 5
     for run in runs.values():
-        assert run["fired"] == run["ran"] + run["skipped"] + run["expired"], run
+        assert run["fired"] == run["ran"] + run["skipped"], run
 
 
 @pytest.mark.parametrize("picture", ["beat-overlap.png", "beat-away.png"])

@@ -1,0 +1,120 @@
+"""The guide to periodic tasks: each cell of its table, and its recipe for Sentry."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from functools import partial
+from importlib.util import find_spec
+from unittest.mock import Mock, patch
+
+import pytest
+
+from alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
+from celery_singleton_lock import lock_refused
+from celery_singleton_lock.app.locks import AppLocks
+from local_nodes import WORKERS
+from pages import ROOT, blocks
+from periodic import DOWNTIME, GUIDE, INTERVAL, RECIPE, ROWS, TABLE, recipe_in, verdict
+from real_site import RealSite
+from servers import missing
+from simulated_site import SimulatedSite
+from stopped_stores import show_everywhere
+
+IN_TOTAL = {"lock_scope": "one_in_total"}
+COLUMNS = {"The window": RECIPE, '`"one_in_total"`': IN_TOTAL, "Both": RECIPE | IN_TOTAL}
+SCHEDULERS = {
+    "celery": "celery.beat:PersistentScheduler",
+    "django_celery_beat": "django_celery_beat.schedulers:DatabaseScheduler",
+    "redbeat": "redbeat:RedBeatScheduler",
+}
+
+
+@pytest.fixture
+def new_site(new_stopped_store, monkeypatch):
+    def new_site(options):
+        store, clock = new_stopped_store()
+        site = SimulatedSite(store, show_everywhere(clock, monkeypatch), options)
+        stack.enter_context(closing(site.office))
+        return site
+
+    with ExitStack() as stack, patch.object(AppLocks, "start_renewing"):  # the site renews
+        yield new_site
+
+
+def test_the_readme_has_the_recipe_of_the_guide():
+    assert recipe_in(ROOT / "README.md") == (RECIPE, INTERVAL)
+
+
+def test_the_guide_leaves_out_no_row():
+    assert list(TABLE) == list(ROWS)
+
+
+@pytest.mark.parametrize("column", COLUMNS)
+@pytest.mark.parametrize("row", ROWS)
+def test_each_cell_by_a_stopped_clock(new_site, row, column):
+    happen, *variants = ROWS[row]
+    for variant in variants:
+        site = new_site(COLUMNS[column])
+
+        happen(site, **variant)
+
+        assert verdict(site) == TABLE[row][column], variant
+        assert site.longest_queue in (None, DOWNTIME if column == "The window" else 1)
+
+
+@pytest.mark.parametrize(
+    ("options", "row", "fault"),
+    [
+        ({}, "The workers are down", "runs old ticks"),
+        ({"lock_limit": 2}, "A run outlasts the interval, with several", "overlaps"),
+        ({"lock_min_hold_from_start": 50}, "A tick starts late", "skips ticks"),
+        ({"lock_duplicate_window": INTERVAL}, "Ticks have jitter", "skips ticks"),
+        ({"lock_duplicate_window": INTERVAL / 2}, "Two beats run", "runs too often"),
+    ],
+)
+def test_other_recipes_go_wrong(new_site, options, row, fault):
+    site = new_site(options)
+    happen, variant, *_ = ROWS[row]
+
+    happen(site, **variant)
+
+    assert verdict(site) == fault
+
+
+@pytest.mark.nightly(part="schedulers")
+@pytest.mark.parametrize("package", SCHEDULERS)
+@pytest.mark.parametrize("row", ROWS)
+def test_the_recipe_with_a_real_scheduler(request, tmp_path_factory, row, package):
+    if not find_spec(package):
+        missing("This needs pip install --group schedulers")
+    happen, variant, *_ = ROWS[row]
+    nodes = request.node.stash.setdefault(WORKERS, [])
+    with ExitStack() as stack:
+        site = RealSite(SCHEDULERS[package], stack, partial(tmp_path_factory.mktemp, "site"), nodes)
+
+        happen(site, **variant)
+
+        assert verdict(site) == TABLE[row]["The window"]
+
+
+def test_sentry_gets_ok_for_a_skipped_tick_until_the_run_is_past_its_time_limit(new_site, request):
+    handler = {}
+    exec(next(block.text for block in blocks(GUIDE) if "sentry_sdk" in block.text), handler)
+    request.addfinalizer(partial(lock_refused.disconnect, handler["end_check_in"]))
+    check_in = handler["capture_checkin"] = Mock()
+    site = new_site(RECIPE)
+    site.plan(duration=12)  # and this pool enforces no time limit
+    site.start_worker(2)
+    headers = {"sentry-monitor-slug": "prices", "sentry-monitor-check-in-id": "7"}
+    send = partial(site.office.buy.apply_async, ("prices", "all"), headers=headers)
+
+    send()
+    send()
+    twin = site.office.take()
+    for minutes in (9, 2):
+        site.wait(minutes)
+        send()
+    site.finish()
+    site.office.run(twin)
+
+    assert [call.kwargs["status"] for call in check_in.mock_calls] == ["ok", "error", "ok"]
