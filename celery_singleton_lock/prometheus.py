@@ -264,13 +264,14 @@ class _Watch(Collector):
         gauge = GaugeMetricFamily(
             "celery_singleton_interval_seconds",
             "Longest time between two scheduled calls",
-            labels=["task"],
+            labels=["task", "lock"],
         )
         by_task = defaultdict(list)
         for interval in beat_intervals(self._app):
-            by_task[_label(interval.task_name)].append(interval.longest)
+            by_task[interval.task_name].append(interval.longest)
         for name, of_entries in by_task.items():
-            gauge.add_metric([name], min(of_entries))
+            lock_name = getattr(self._app.tasks.get(name), "lock_name", None) or ""
+            gauge.add_metric([_label(name), _label(lock_name)], min(of_entries))
         return [gauge] if by_task else []
 
 

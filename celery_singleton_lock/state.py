@@ -57,7 +57,9 @@ class AppState:
     lock_headers: dict[str, tuple[str, ...]] = field(default_factory=dict)
     #: A weak reference to the consumer of the worker that runs in this process.
     consumer: Callable[[], Any] | None = None
-    #: In a worker and its children: the values of ``--time-limit`` and ``--soft-time-limit``.
+    #: In a worker and its children: its node name.
+    worker_name: str = ""
+    #: Likewise the values of ``--time-limit`` and ``--soft-time-limit``.
     worker_time_limits: tuple[float | None, float | None] = None, None
     #: Likewise what follows ``celery -A``, for the threads that cannot see the command line.
     typed_name: str = ""

@@ -32,13 +32,16 @@ REPEAT_AFTER = 3600.0
 TimeLimits = Sequence[Any]
 
 
-def allowed_time(task: Any, of_call: TimeLimits | None = None) -> float:
-    """Seconds that a run of this task should take at most: its hard limit, or else its soft one."""
+def allowed_time(task: Any, of_call: TimeLimits | None = None, is_here: bool = True) -> float:
+    """Seconds that a run of this task should take at most: its hard limit, or else its soft one.
+
+    ``is_here`` says that the limits on this worker's command line apply to the run.
+    """
     app = task.app
     sources = (
         of_call or (None, None),
         (task.time_limit, task.soft_time_limit),
-        app_state(app).worker_time_limits,
+        app_state(app).worker_time_limits if is_here else (None, None),
         (setting(app, "task_time_limit"), setting(app, "task_soft_time_limit")),
     )
     for limits_of_one_kind in zip(*sources, strict=False):
@@ -51,7 +54,8 @@ def allowed_time(task: Any, of_call: TimeLimits | None = None) -> float:
 def allowed_hold(app: Any, key: str, holder: Holder) -> float:
     """Seconds for which this holder should have its lock at most, whichever task it is."""
     tasks = _tasks_sharing(app, key)
-    times = [allowed_time(task) for task in tasks]
+    is_here = holder.worker == app_state(app).worker_name
+    times = [allowed_time(task, is_here=is_here) for task in tasks]
     # No time limit applies to a manual lock, or to a workflow as a whole.
     if not (tasks and holder.task_id) or _has_workflow(tasks):
         times.append(WITHOUT_LIMIT)

@@ -17,7 +17,7 @@ from typing import NoReturn
 
 from ..app.overdue import warn_if_overdue
 from ..callers.outcomes import fail_downstream, prepare_skip
-from ..callers.result_backend import is_finished
+from ..callers.result_backend import is_finished, result_readers
 from ..callers.results import DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
 from ..locking.stores.base import DUE_FOR, Acquisition, Place, limit_in
@@ -145,16 +145,27 @@ class ConflictHandler:
         """Keep the equal calls that have piled up in an outage from running one after the other.
 
         A holder with other arguments is no reason to skip: without the outage, the two might never
-        have collided. Nor is one that has finished, but could not release its lock. Then one of the
+        have collided. Nor is one that may have finished without releasing its lock. Then one of the
         equal calls waits.
         """
         run = self._run
         if run.must_not_be_skipped or is_with_itself(run, answer) or not run.delivery.is_alone:
             return
-        if answer.is_same_call and not self._is_about_to_release(answer):
+        if answer.is_same_call and not self._may_have_ended_in_outage(answer):
             self._is_late_duplicate = True
         elif not answer.is_paused and (first := first_equal_call(run)):
             self.end_as_duplicate_of(first)
+
+    def _may_have_ended_in_outage(self, answer: Acquisition) -> bool:
+        """Go by the holder's result, or without one, by whether it has renewed its lock since."""
+        run = self._run
+        if self._is_about_to_release(answer):
+            return True
+        can_read_results = result_readers(type(run.task), run.task.app) == "all"
+        if answer.is_kept or (can_read_results and not run.is_result_ignored):
+            return False
+        renewed_at = time.time() - (run.options.lock_ttl - answer.look_in)
+        return renewed_at < (Waiting.from_headers(run.headers).away_since or 0.0)
 
     def _apply_policy(self, answer: Acquisition) -> Acquisition:
         """Apply the policy once: wait in the slot, requeue the run, or end it.

@@ -14,7 +14,7 @@ from functools import partial
 
 from ..errors import Holder
 from ..locking.keys import first_call_key, lock_of_call
-from ..messages.headers import RESERVED, read_reserved_key
+from ..messages.headers import RESERVED, read_reserved_key, read_reserved_keys
 from ..options.lock_options import LONGEST
 from ..publishing.reservations import seconds_until
 from .run import Run
@@ -31,7 +31,8 @@ def first_equal_call(run: Run, pause_left: float = 0.0) -> Holder | None:
         return None
     digest = run.options.call_digest(run.args, run.kwargs)
     key = first_call_key(run.key, digest)
-    if not digest or read_reserved_key(run.headers) not in (None, key):
+    reserved = read_reserved_keys(run.headers)  # has this key too if the caller got no answer
+    if not digest or (reserved and key not in reserved):
         return None  # its own reservation has kept equal calls from being published
     store = run.locks.store
     seconds = min(pause_left + run.options.lock_reservation_ttl, LONGEST)

@@ -133,9 +133,8 @@ def _on_schedules(tasks: Sequence[Any]) -> Iterator[str]:
                     f"Scheduled calls of {task.name} can be skipped or delayed although nothing "
                     f"is running, because its {option} ({seconds:.10g} s) is not shorter than "
                     f"the interval of {interval.entry_name!r} in beat_schedule "
-                    f"({interval.shortest:.10g} s). Replace it with "
-                    f"lock_duplicate_window={0.75 * interval.shortest:.10g}, or schedule the "
-                    "task less often"
+                    f"({interval.shortest:.10g} s). Shorten it to {0.75 * interval.shortest:.10g} "
+                    "s, or schedule the task less often"
                 )
 
 

@@ -84,8 +84,7 @@ class StoreCheck(bootsteps.StartStopStep):
             _check_names("address")
             raise
         locks.stop_flag.set(False)
-        app_state(worker.app).worker_time_limits = worker.time_limit, worker.soft_time_limit
-        app_state(worker.app).typed_name = app_name(worker.app)
+        _note_command_line(worker)
         locks.store.close()  # the first children that are forked need not inherit a connection
         logger.info("Singleton locks are stored in %s", locks)
         for line in (*startup_warnings.on_tasks(worker), *concerns):
@@ -109,6 +108,14 @@ def _log_missing_bases(sender: Any, **_: Any) -> None:
     """Not in :class:`StoreCheck`, which a worker lacks if no task at all has our base class."""
     for line in warn_of_missing_bases(sender.app):
         logger.warning(line)
+
+
+def _note_command_line(worker: Any) -> None:
+    """Keep what warnings about overdue holders need, before the pool's processes are forked."""
+    remembered = app_state(worker.app)
+    remembered.worker_name = worker.hostname
+    remembered.worker_time_limits = worker.time_limit, worker.soft_time_limit
+    remembered.typed_name = app_name(worker.app)
 
 
 def _conditions(worker: Any) -> Iterator[str]:

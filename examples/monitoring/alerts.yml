@@ -147,8 +147,9 @@ groups:
             celery -A shop singleton why '{{ $labels.task | reReplaceAll "'" "'\\''" }}'
 
       # When each periodic task was last seen running. The first of these that has a value counts:
-      # now, if it has just acquired a lock (new series as above) or holds one; this rule's own last
-      # value; now, if a worker reports the task for the first time. Tasks without a lock get none.
+      # 1. Now, if it has just acquired a lock (with new series as above), or its lock is held.
+      # 2. This rule's own last value.
+      # 3. Now, for a new task, if a worker or the exporter knows that it has a lock.
       - record: task:celery_singleton_last_run:timestamp
         expr: |
           (
@@ -156,9 +157,15 @@ groups:
               increase(celery_singleton_acquired_total[2m]) > 0
               or (celery_singleton_acquired_total > 0 unless celery_singleton_acquired_total offset 2m)
               or celery_singleton_holders > 0
+              or (
+                celery_singleton_interval_seconds and on (lock)
+                label_replace(celery_singleton_holders > 0, "lock", "$1", "task", "(.*)")
+              )
             )
             or max by (task) (last_over_time(task:celery_singleton_last_run:timestamp[1h]))
-            or time() * group by (task) (celery_singleton_acquired_total)
+            or time() * group by (task) (
+              celery_singleton_acquired_total or celery_singleton_interval_seconds{lock!=""}
+            )
           )
           and on (task) last_over_time(celery_singleton_interval_seconds[1h])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from unittest.mock import patch
 
 import pytest
@@ -131,3 +132,28 @@ def test_under_wait_every_call_runs(box_office):
     office.run_all()
 
     assert office.ran == ["tick"] * 4
+
+
+@pytest.mark.parametrize("is_alive", [True, False])
+def test_a_holder_without_a_result_counts_only_if_it_has_renewed_its_lock(box_office, is_alive):
+    office = box_office(on_conflict="skip", ignore_result=True, lock_ttl=3600)
+    claims = []
+    hold(office, office.buy, "tick", lambda task: claims.append(task.lease.claim) or dies(task))
+    delayed(office, 3)
+    time.sleep(0.01)  # the store counts whole ms
+    office.store.renew_many([claims[0]._replace(ttl=3600 if is_alive else 1800)])
+
+    deliver_each_once(office)
+
+    assert office.queued() == (0 if is_alive else 1)
+
+
+def test_calls_that_their_caller_could_not_deduplicate_wait_as_one(box_office):
+    office = box_office(on_conflict="skip", lock_scope="one_in_total")
+    hold(office, office.buy, "other")
+    with patch.object(office.store, "reserve", side_effect=StoreError("down")):
+        calls = delayed(office, 3)
+
+    deliver_each_once(office)
+
+    assert [call.state for call in calls] == ["PENDING", "REVOKED", "REVOKED"]

@@ -111,9 +111,18 @@ def test_which_limit_counts(
     office = new_office(of_app, lock_scope=scope, **of_task)
     app_state(office.app).worker_time_limits = of_worker, None
     hang(office)
+    app_state(office.app).worker_name = office.buy.holder("gig", 1).worker
 
     assert warnings_after(office, allowed, **of_call) == []
     assert len(warnings_after(office, 2, **of_call)) == 1
+
+
+def test_the_time_limit_of_this_worker_does_not_apply_to_another(new_office, warnings_after):
+    office = new_office()
+    app_state(office.app).worker_time_limits = 60, None
+    hang(office)
+
+    assert warnings_after(office, HOUR) == []
 
 
 def test_a_slower_task_that_shares_the_lock_gets_its_own_time(new_office, warnings_after):

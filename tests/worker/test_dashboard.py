@@ -237,6 +237,7 @@ LINE = {
     'celery_singleton_holders{task="t"}': "0x60",
 }
 STOPPED = "CeleryPeriodicTaskNotRunning"
+NAMED = {'celery_singleton_interval_seconds{task="t",lock="stock"}': "60x20"}
 
 
 def periodic(seconds, acquired, **more):
@@ -323,6 +324,12 @@ HISTORIES = {
         {119: False, 179: False},
     ),
     "a run outlasts its interval": (STOPPED, periodic(60, "1x20", holders="1x20"), {20: False}),
+    "no worker has the periodic task": (STOPPED, NAMED, {3: False, 5: True}),
+    "a long run has a lock_name": (
+        STOPPED,
+        {**NAMED, 'celery_singleton_holders{task="stock"}': "1x20"},
+        {20: False},
+    ),
     "a periodic task has no lock": (STOPPED, periodic(60, "_"), {20: False}),
     "a task is not periodic": (STOPPED, periodic(60, "1x20", interval_seconds="_"), {20: False}),
     "a line does not move": ("CeleryLockLineStuck", LINE, {14: False, 15: True}),
