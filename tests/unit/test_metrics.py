@@ -156,6 +156,7 @@ def test_the_gauges_show_held_locks_until_they_are_released(watched):
 
 
 def test_the_metrics_page_lists_exactly_the_exported_metrics(watched):
+    watched.conf.beat_schedule = {"often": {"task": "report", "schedule": 60}}
     ours = [family for family in REGISTRY.collect() if family.name.startswith("celery_singleton_")]
     names = {family.name + ("_total" if family.type == "counter" else "") for family in ours}
 
