@@ -85,6 +85,18 @@ def keep_if_sent_to_child(request: Any) -> None:
         result.discard = lambda: None
 
 
+@contextmanager
+def kept_in_pool(requests: list[Any]) -> Iterator[None]:
+    """If the prefork pool forgets these runs in this block although they go on, add them again."""
+    results = [pool_result(request) for request in requests]
+    try:
+        yield
+    finally:
+        for result in results:
+            if result and not result.ready():
+                result._cache[result._job] = result
+
+
 def restart_hard_time_limit(request: Any, pool: Any, hub: Any) -> None:
     """Set the timer with which the prefork pool kills a run. Other pools have none.
 

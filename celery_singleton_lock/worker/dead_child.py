@@ -23,7 +23,7 @@ from ..app.locks import AppLocks
 from ..errors import Holder, StoreError
 from ..escaping import get_logger, task_id_str
 from ..forks import without_forks
-from ..internals import request_context, restart_hard_time_limit
+from ..internals import kept_in_pool, request_context, restart_hard_time_limit
 from ..messages.copies import done_mark, has_a_copy_succeeded
 from ..messages.window import call_window, record_stored_success
 from ..options.lock_options import is_enabled
@@ -45,8 +45,9 @@ class DeadChildrenStep(bootsteps.StartStopStep):
     Celery learns that a child has ended a moment before it can reap the child. If it looks too
     early, it finds nothing, and looks again up to 5 s later.
 
-    This step also restarts the hard time limits of runs, because before 5.7, Celery clears all
-    timers when it reconnects. A run that hangs would then hold its lock for ever.
+    This step also keeps runs under control when the worker reconnects. Before 5.7, Celery clears
+    their timers then, and older versions forget the runs altogether. Neither a time limit nor
+    ``terminate`` would stop one that hangs, so it would hold its lock for ever.
     """
 
     _poll_timer: Any = None
@@ -56,6 +57,11 @@ class DeadChildrenStep(bootsteps.StartStopStep):
         """Celery's hook: leave this step out where locks are switched off."""
         return is_enabled(worker.app)
 
+    def start(self, worker: Any) -> None:
+        """Celery's hook, once the pool has started."""
+        if worker.pool.flush and AppLocks.of(worker.app).runs_in_children:
+            worker.pool.flush = partial(_flush_all_but_running, worker.pool.flush)
+
     def register_with_event_loop(self, worker: Any, hub: Any) -> None:
         """Celery's hook, called for each new connection to the broker: restart the timers."""
         if self._poll_timer:
@@ -63,6 +69,11 @@ class DeadChildrenStep(bootsteps.StartStopStep):
         self._poll_timer = hub.call_repeatedly(POLL_INTERVAL, worker.pool.maintain_pool)
         for request in running():
             restart_hard_time_limit(request, worker.pool, hub)
+
+
+def _flush_all_but_running(flush: Callable[[], None]) -> None:
+    with kept_in_pool(running()):
+        flush()
 
 
 def release_lock(request: Any, will_run_again: bool) -> None:

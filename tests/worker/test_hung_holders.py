@@ -10,7 +10,7 @@ import pytest
 from operator_commands import run_command
 from tiers import IN_CI, SLOW, for_each
 from waiting import DEADLINE, wait_until
-from worker_app import hold, open_gate
+from worker_app import add, hold, open_gate
 
 pytestmark = pytest.mark.by_version
 
@@ -51,22 +51,33 @@ def test_the_command_in_the_warning_lets_calls_run_again(new_fleet, history, lab
     assert fleet.final_state(*fleet.publish(name, label)) == "SUCCESS"
 
 
-def test_a_hard_time_limit_survives_a_reconnect(new_fleet, history, new_label):
-    fleet = new_fleet()
-    fleet.start()
+@pytest.mark.parametrize("acks_late", [False, True])
+@for_each("means", time_limit=IN_CI, terminate=SLOW)
+def test_a_run_can_be_stopped_after_a_reconnect(new_fleet, history, new_label, means, acks_late):
+    fleet = new_fleet(task_acks_late=acks_late)
+    fleet.start(concurrency=3)
     hung, healthy = new_label(), new_label()
     (healthy_id,) = fleet.publish(hold, healthy, time_limit=700)
-    (hung_id,) = fleet.publish(hold, hung, time_limit=8)
+    (hung_id,) = fleet.publish(hold, hung, time_limit=8 if means == "time_limit" else 700)
     history.wait_for_starts(hung)
+    holder = hold.holder(hung) or "stopped already"  # on a very busy machine
+    history.wait_for_starts(healthy)
+    fleet.publish(add, 1, 2)
+    fleet.wait_for_log("] received", 3)  # so the main process has heard of both starts
 
     with fleet.broker_server.client() as client:
         client.client_kill_filter(_type="normal")
     fleet.wait_for_log("Connected to", 2)
-    wait_until_free(hung)
+    if means == "terminate":
+        wait_until(lambda: fleet.app.control.ping(limit=1), "the worker responds")
+        fleet.app.control.terminate(hung_id, signal="SIGKILL")
+    wait_until(lambda: hold.holder(hung) != holder, "its lock is released", DEADLINE / 2)
+    open_gate(hung)  # for a copy of its message
     open_gate(healthy)
 
-    assert (fleet.final_state(hung_id), fleet.final_state(healthy_id)) == ("FAILURE", "SUCCESS")
-    assert fleet.logs().count("Hard time limit") == 1
+    assert fleet.final_state(healthy_id) == "SUCCESS"
+    assert fleet.final_state(*fleet.publish(add, 1, 2)) == "SUCCESS"
+    assert len(history.runs(healthy)) == 1
 
 
 @for_each("pool", prefork=IN_CI, eventlet=SLOW)
