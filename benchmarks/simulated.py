@@ -192,7 +192,7 @@ def _connected(host: _Host, url: str, number: int) -> Callable[[], object]:
         wanted.holder()
         return threading.Thread(target=partial(wanted.acquire, 3600), daemon=True).start
     shared = AppLocks.of(app)
-    own = AppLocks(shared.address, shared.stop_flag, shared.child_keys, shared.warned)
+    own = AppLocks(shared.address, shared.shared)
     own.store.holder(wanted.key)
     return _Worker(host, own, wanted.key, number).start
 

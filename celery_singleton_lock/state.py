@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from .app.background import BackgroundJobs
     from .app.hooks import AppHooks
     from .app.locks import AppLocks
-    from .app.shared_memory import ChildKeys, StopFlag, Warned
+    from .app.shared_memory import SharedMemory
     from .messages.requeueing import RequeueError
     from .messages.routing import Source
     from .options.lock_options import LockOptions
@@ -43,7 +43,7 @@ class AppState:
     #: Process id → the store and the renewal thread. A child must not use those of its parent.
     locks: dict[int, AppLocks] = field(default_factory=dict)
     #: What a worker shares with its children. If threads race to add this, the first entry counts.
-    shared_memory: list[tuple[StopFlag, ChildKeys, Warned]] = field(default_factory=list)
+    shared_memory: list[SharedMemory] = field(default_factory=list)
     #: In a worker with workflows: its main process, and the socket by which children reach that.
     unsent_ends: tuple[int, socket] | None = None
     #: What features have added for all its tasks.

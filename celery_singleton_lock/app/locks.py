@@ -34,8 +34,9 @@ from .address import StoreAddress, find_store
 from .background import BackgroundJobs
 from .context import ExecutionId, owner_here
 from .events import emit
+from .hangs import Hangs
 from .outages import Outages
-from .shared_memory import ChildKeys, StopFlag, Warned
+from .shared_memory import SharedMemory, shared_memory
 
 logger = get_logger(__name__)
 
@@ -47,22 +48,18 @@ class AppLocks:
 
     Args:
         address: Where the store is.
-        stop_flag: Set when the worker stops; shared with the processes that it forks.
-        child_keys: The lock keys that those processes pass to the main process, in shared memory.
-        warned: What all these processes have warned of.
+        shared: What this process shares with the others of its worker.
     """
 
-    def __init__(
-        self, address: StoreAddress, stop_flag: StopFlag, child_keys: ChildKeys, warned: Warned
-    ) -> None:
+    def __init__(self, address: StoreAddress, shared: SharedMemory) -> None:
         self.address = address
         #: Where the locks live.
         self.store: LockStore = address.new_store()
-        self.stop_flag = stop_flag
-        self.child_keys = child_keys
-        self.warned = warned
+        self.shared = shared
         #: What this process knows of the store's outages.
         self.outages = Outages(self.store)
+        #: Which servers of the store hang, and are not asked for new locks.
+        self.hangs = Hangs(self.store, address.key_prefix, shared)
         #: Held locks, by thread (or greenlet, or asyncio task) and key. They are re-entrant there.
         self._holds: dict[tuple[ExecutionId, str], Hold] = {}
         self._renewer = LeaseRenewer(on_outage=partial(self.outages.record, "leases"))
@@ -70,8 +67,6 @@ class AppLocks:
         self.background = BackgroundJobs()
         #: In the main process of a prefork worker: bodies run in children.
         self.runs_in_children = False
-        #: Seconds by which the store's clock is ahead, once :meth:`check` has asked.
-        self.clock_ahead = 0.0
         self._parts: dict[object, Any] = {}
         self._refusals: dict[str, Refusals] = {}
 
@@ -86,11 +81,7 @@ class AppLocks:
         if found := state.locks.get(pid):
             return found
         state.address = address = state.address or find_store(app)
-        if not state.shared_memory:
-            state.shared_memory.append((StopFlag(), ChildKeys(), Warned()))
-        locks = cls(address, *state.shared_memory[0])
-        if of_parent := state.locks.get(os.getppid()):
-            locks.clock_ahead = of_parent.clock_ahead
+        locks = cls(address, shared_memory(app))
         # setdefault() is atomic. A mutex could be held by another thread at the moment of a fork.
         return state.locks.setdefault(pid, locks)
 
@@ -99,13 +90,13 @@ class AppLocks:
     def uncached(app: Any) -> Iterator[None]:
         """For tests: in this block, set the app's cached store aside, so new settings apply."""
         state = app_state(app)
-        before = state.address, state.locks
-        state.address, state.locks = None, {}
+        before = state.address, state.locks, state.shared_memory
+        state.address, state.locks, state.shared_memory = None, {}, []
         try:
             yield
         finally:
             found = state.locks.get(os.getpid())
-            state.address, state.locks = before
+            state.address, state.locks, state.shared_memory = before
             if found:
                 found.store.close()
 
@@ -199,7 +190,7 @@ class AppLocks:
         try:
             if self.address.stands_in_for:  # the error of the Redis that memory has replaced
                 raise self.address.stands_in_for
-            self.clock_ahead = rehearse(self.store, self.address.key_prefix, locks)
+            self.shared.status.clock_ahead = rehearse(self.store, self.address.key_prefix, locks)
         except StoreError as error:
             is_down = NO_ANSWER in str(error)  # other errors name their remedy
             remedy = "check that Redis is reachable there" if is_down else "fix the problem above"
@@ -209,12 +200,28 @@ class AppLocks:
                 is_refused=error.is_refused,
             ) from error
 
+    @property
+    def clock_ahead(self) -> float:
+        """Seconds by which the store's clock is ahead, once :meth:`check` has asked."""
+        return float(self.shared.status.clock_ahead)
+
+    def is_ready(self) -> bool:
+        """False in a worker that has yet to test its store, or to read the revokes in it."""
+        status = self.shared.status
+        return not (status.is_unchecked or status.lacks_revokes)
+
+    def not_ready(self) -> StoreError:
+        """The error that makes runs wait as in an outage, until :meth:`is_ready`."""
+        message = f"The lock store {self.store} has not passed this worker's start-up checks yet"
+        return StoreError(message, is_unsent=True)
+
     def is_stopping(self) -> bool:
         """Whether the worker shuts down."""
         # Celery says so in the main process alone: enough for pools that run bodies there. It sets
         # should_stop to the exit code, which may be 0, so only None and False mean "no".
         should_stop = worker_state.should_stop
-        return self.stop_flag.is_set() or (should_stop is not None and should_stop is not False)
+        has_signal = should_stop is not None and should_stop is not False
+        return self.shared.status.is_stopping or has_signal
 
     def renew_for_child(self, claim: Claim, run: RunInChild, pid: int) -> ChildLease:
         """From the main process, renew the lock of the child ``pid`` until its body has ended."""

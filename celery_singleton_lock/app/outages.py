@@ -30,12 +30,10 @@ class Outages:
         self._store = store
         #: The first lock for which a run got no answer, until its server answers; else empty.
         self.unanswered = ""
-        self._without_answer: set[str] = set()  # "runs", "leases", or both
+        self._without_answer: set[str] = set()  # see record()
         self._began = 0.0, ""  # when the outage began, and its first error
         self._first_cause = ""
         self._later_refusals = Refusals(NO_LOCKS)
-        #: Until when eager runs need not ask the store again, and why.
-        self.remembered: tuple[float, str] | None = None
 
     def record_failure(
         self, error: StoreError, key: str, meanwhile: str = "tasks are requeued"
@@ -65,25 +63,16 @@ class Outages:
         Only the server that was down counts: in a cluster, the others answer all the time.
         """
         if self.unanswered and self._store.is_same_server(self.unanswered, key):
-            self.unanswered, self.remembered = "", None
+            self.unanswered = ""
             logger.info("The lock store %s is available again", self._store)
             self.record("runs", None)
-
-    def remember(self, error: StoreError, seconds: float) -> None:
-        """Cache the error for ``seconds``, so that eager runs fail without asking the store."""
-        self.remembered = time.monotonic() + seconds, str(error)
-
-    def raise_remembered(self) -> None:
-        """Raise the cached ``StoreError`` if an eager run found the store down a moment ago."""
-        until, reason = self.remembered or (0.0, "")
-        if time.monotonic() < until:
-            raise StoreError(reason, is_unsent=True)
 
     def record(self, who: str, error: StoreError | None) -> None:
         """Record whether ``who`` reaches the store, and send a signal if an outage begins or ends.
 
         Args:
-            who: "runs", or "leases" for the renewal thread. An outage lasts while either fails.
+            who: "runs", "leases" for the renewal thread, or "check" for a worker that starts. An
+                outage lasts while any of them fails.
             error: Why it gets no answer; ``None`` if it does again.
         """
         was_down = bool(self._without_answer)

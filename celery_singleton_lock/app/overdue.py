@@ -97,7 +97,7 @@ def warn_if_overdue(task: Any, key: str, holder: Holder, of_call: TimeLimits | N
         return
     locks = AppLocks.of(task.app)
     age = running_for(locks, holder)
-    if not locks.warned.is_new(f"{key} {holder.fencing_token} {age // REPEAT_AFTER}"):
+    if not locks.shared.warned.is_new(f"{key} {holder.fencing_token} {age // REPEAT_AFTER}"):
         return
     logger.warning(
         "Calls of %s cannot run, because the holder of %s may be hanging: %s has been running for "

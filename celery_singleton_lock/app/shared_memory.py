@@ -2,36 +2,49 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
+from typing import Any
 from zlib import crc32
 
+from ..locking.keys import BUCKETS
 from ..locking.stores.terms import secret_in
+from ..state import app_state
 
 
-class StopFlag:
-    """Set in the worker's main process when it stops, and seen in the children that it forked.
+class Status(ctypes.Structure):
+    """What any process of a worker has found out, and all of them need to know.
 
-    In a warm shutdown, Celery lets running bodies finish, and does not notify them.
+    Attributes:
+        is_stopping: The worker stops. In a warm shutdown, Celery does not notify running bodies.
+        is_unchecked: The worker has started without its store, and has yet to test it.
+        lacks_revokes: It has yet to read which calls were revoked before it started.
+        is_failing: A run was requeued for an outage, and no such run has reached the store since.
+        has_hung: Whether ``hangs_until`` was ever set. If not, no run has to look at it.
+        hangs_until: For each bucket of lock keys, until when its server is not asked, by the
+            monotonic clock.
+        clock_ahead: Seconds by which the store's clock is ahead.
     """
 
-    def __init__(self) -> None:
-        self._shared = mmap.mmap(-1, 1)
-
-    def set(self, is_stopping: bool) -> None:
-        """Say whether the worker stops."""
-        self._shared[0] = is_stopping
-
-    def is_set(self) -> bool:
-        """Whether the worker stops."""
-        return bool(self._shared[0])
+    _fields_ = (
+        ("is_stopping", ctypes.c_bool),
+        ("is_unchecked", ctypes.c_bool),
+        ("lacks_revokes", ctypes.c_bool),
+        ("is_failing", ctypes.c_bool),
+        ("has_hung", ctypes.c_bool),
+        ("hangs_until", ctypes.c_double * BUCKETS),
+        ("clock_ahead", ctypes.c_double),
+    )
 
 
 class Warned:
     """The warnings that any process of a worker has logged, so that the others do not."""
 
-    def __init__(self) -> None:
-        self._shared = mmap.mmap(-1, 1 << 20)  # costs memory only where it is used
+    BYTES = 1 << 20
+
+    def __init__(self, memory: memoryview) -> None:
+        self._shared = memory
 
     def is_new(self, warning: str) -> bool:
         """Whether this is the first time that a process asks about this warning."""
@@ -52,9 +65,10 @@ class ChildKeys:
     """
 
     _SLOTS, _SIZE = 1024, 512
+    BYTES = _SLOTS * _SIZE
 
-    def __init__(self) -> None:
-        self._shared = mmap.mmap(-1, self._SLOTS * self._SIZE)  # costs memory only where it is used
+    def __init__(self, memory: memoryview) -> None:
+        self._shared = memory
 
     def write(self, owner_token: str, key: str) -> None:
         """In a child, write a run's lock key to shared memory for the main process, if it fits."""
@@ -66,10 +80,34 @@ class ChildKeys:
     def read(self, pid: int, owner_token: str) -> tuple[str, str] | None:
         """The lock key and the owner token that the child ``pid`` wrote for this run, if it has."""
         start = self._slot_offset(pid)
-        text, _, _ = self._shared[start : start + self._SIZE].partition(b"\0")
+        text, _, _ = bytes(self._shared[start : start + self._SIZE]).partition(b"\0")
         written_token, _, key = text.decode("utf-8", "replace").partition(" ")
         return (key, written_token) if secret_in(written_token) == secret_in(owner_token) else None
 
     def _slot_offset(self, pid: int) -> int:
         """The byte offset of this process's slot in the shared memory."""
         return pid % self._SLOTS * self._SIZE
+
+
+class SharedMemory:
+    """All of the above, in one block that forked processes inherit."""
+
+    BYTES = Warned.BYTES + ChildKeys.BYTES + ctypes.sizeof(Status)
+
+    def __init__(self) -> None:
+        self.use(mmap.mmap(-1, self.BYTES))  # costs memory only where it is used
+
+    def use(self, block: Any) -> None:
+        """Switch to another block, such as one that spawned processes can open too."""
+        memory = memoryview(block)
+        self.warned = Warned(memory[: Warned.BYTES])
+        self.child_keys = ChildKeys(memory[Warned.BYTES :])
+        self.status = Status.from_buffer(block, Warned.BYTES + ChildKeys.BYTES)
+
+
+def shared_memory(app: Any) -> SharedMemory:
+    """The shared memory of an app; made at first use."""
+    found = app_state(app).shared_memory
+    if not found:
+        found.append(SharedMemory())
+    return found[0]

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from celery import states
@@ -293,6 +293,9 @@ class Run:
         try:
             if self._hold:
                 self._hold.end(has_succeeded)
+            elif lease.is_unanswered and self.locks.hangs.is_hanging(lease.key):
+                # When Redis wakes up, it grants the lock that this run has asked for.
+                self.locks.hangs.wait_in_thread(lease.key, partial(self.locks.release_lease, lease))
             else:
                 self.locks.release_lease(lease, has_succeeded)
         except StoreError as error:

@@ -163,7 +163,7 @@ def _create_lease(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> N
         lease = InnerLease(store, request, run.named_key, terms, min_hold)
     if run.delivery.owner_token and not run.delivery.key:
         # The main process renews the lock, and releases it if this process is killed.
-        run.locks.child_keys.write(lease.request.owner_token, run.key)
+        run.locks.shared.child_keys.write(lease.request.owner_token, run.key)
     run.lease = run.own_lease = lease
     enter(run)
     if RESERVED in run.headers and not request.reserved and (successor := find_successor(run)):

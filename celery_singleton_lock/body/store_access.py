@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import TypeVar
 
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..callers.results import end_succeeded_copy
@@ -20,10 +20,6 @@ Answer = TypeVar("Answer")
 
 #: Seconds between two checks for a worker shutdown.
 POLL_INTERVAL = 0.05
-#: With ``task_always_eager``, a store error is cached so that a test suite fails fast: for this
-#: many times as long as the failed call took, up to this many seconds.
-OUTAGE_CACHE_FACTOR = 5
-MAX_OUTAGE_CACHE = 10.0
 
 
 class RepeatedCallError(Exception):
@@ -96,20 +92,21 @@ def call_store(run: Run, operation: Callable[[], Answer]) -> Answer:
         Requeued: The store did not answer; the run is in its queue again.
         Reject, StoreError: Neither the store nor the broker answers, and the worker stops.
     """
-    outages, asked_at = run.locks.outages, time.time()
-    if outages.remembered and run.is_eager:
-        outages.raise_remembered()
+    locks, asked_at = run.locks, time.time()
     failure = None
     try:
-        answer = operation()
+        if run.delivery.is_unchecked:  # it may be revoked, so the main process has to see it again
+            raise locks.not_ready()
+        answer = locks.hangs.call(run.key, operation)
     except StoreError as error:
         failure = error
     if failure:  # outside the except block, or the error that ends the run would chain it
         answer = _requeue_or_retry(run, operation, failure, asked_at)
-    if outages.unanswered:
-        outages.record_success(run.key)
+    if locks.outages.unanswered:
+        locks.outages.record_success(run.key)
     if run.waiting.away_since is not None:
         run.waiting = run.waiting.after_outage()
+        locks.shared.status.is_failing = False
     return answer
 
 
@@ -117,18 +114,25 @@ def _requeue_or_retry(
     run: Run, operation: Callable[[], Answer], error: StoreError, asked_at: float
 ) -> Answer:
     """Requeue the run after ``error``. While the broker is down too, keep retrying the store."""
+    locks = run.locks
     if run.is_eager:
-        _fail_eager_run(run, error, time.time() - asked_at)
+        locks.outages.record_failure(error, run.key, "eager tasks fail")
+        raise with_eager_advice(error) from error
     tries = 0
     while True:
-        run.locks.outages.record_failure(error, run.key)
+        locks.outages.record_failure(error, run.key)
+        locks.shared.status.is_failing = True
         run.waiting = run.waiting.in_outage(asked_at)
         delay = requeue_delay(run.waiting.requeues + tries)
         try_requeue(run, delay, run.waiting.with_outage_requeue(), error)
         _sleep(run, delay, error)
         tries += 1
+        if not locks.is_ready():
+            continue
+        if run.delivery.is_unchecked:  # it cannot be requeued, and must not wait for ever
+            run.delivery = run.delivery._replace(is_unchecked=False)
         try:
-            return operation()
+            return locks.hangs.call(run.key, operation)
         except StoreError as again:
             error = again
 
@@ -140,18 +144,6 @@ def _sleep(run: Run, seconds: float, reason: StoreError) -> None:
         time.sleep(POLL_INTERVAL)
     if run.locks.is_stopping():
         end_at_shutdown(run, reason)
-
-
-def _fail_eager_run(run: Run, error: StoreError, seconds: float) -> NoReturn:
-    """Raise the store's error in an eager run. ``seconds`` is how long the failed call took.
-
-    With ``task_always_eager`` the error is cached for a while, so that a test suite fails fast.
-    """
-    outages, with_advice = run.locks.outages, with_eager_advice(error)
-    outages.record_failure(error, run.key, "eager tasks fail")
-    if run.task.app.conf.task_always_eager:
-        outages.remember(with_advice, min(OUTAGE_CACHE_FACTOR * seconds, MAX_OUTAGE_CACHE))
-    raise with_advice from error
 
 
 def with_eager_advice(error: StoreError) -> StoreError:

@@ -82,6 +82,12 @@ def bucket_keys(prefix: str) -> list[str]:
     return [f"{prefix}{{{bucket}}}:" for bucket in range(BUCKETS)]
 
 
+def bucket_of(key: str) -> int:
+    """The number of a key's bucket; 0 if a message has named a key without one."""
+    tag = key.partition("{")[2].partition("}")[0]
+    return int(tag[:4]) % BUCKETS if tag.isdecimal() else 0
+
+
 def revoked_key(prefix: str) -> str:
     """The key under which workers record the task ids that were revoked."""
     return f"{prefix}{{0}}:revoked"

@@ -132,6 +132,11 @@ class StoreLease(Lease):
         return self._state is _State.HELD and self._clock() < self._expires_at
 
     @property
+    def is_unanswered(self) -> bool:
+        """Whether the lock was asked for without an answer, so the store may have granted it."""
+        return self._state is _State.ASKED
+
+    @property
     def is_over(self) -> bool:
         """Whether there is nothing to renew: it was refused, released, or is known to be lost."""
         return self._state not in (_State.NEW, _State.ASKED, _State.IN_LINE, _State.HELD)

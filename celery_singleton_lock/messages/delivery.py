@@ -69,6 +69,8 @@ class Delivery(NamedTuple):
         content_encoding: The encoding of the body.
         headers: The headers as they were sent.
         properties: The properties to send it with again. As a rule, those that it came with.
+        is_unchecked: Whether it went to the pool before the worker had tested its store and read
+            the revokes.
     """
 
     owner_token: str
@@ -92,6 +94,7 @@ class Delivery(NamedTuple):
     content_encoding: str | None = None
     headers: Mapping[str, Any] = {}  # all instances share it, and no code changes it
     properties: Mapping[str, Any] = {}
+    is_unchecked: bool = False
 
     @classmethod
     def from_message(
@@ -120,6 +123,7 @@ class Delivery(NamedTuple):
         message_id = read_message_id(properties) if name else ""
         can_be_parked = can_be_parked and lets_park
         was_woken, same_message_for, has_crashed, visibility_timeout = False, 0.0, False, 0.0
+        is_unchecked = False
         # By position, because Python is slow to match so many keywords.
         origin = name, is_amqp, can_requeue, is_alone, message_id, received_at
         waiting = (
@@ -132,7 +136,7 @@ class Delivery(NamedTuple):
             has_crashed,
             visibility_timeout,
         )
-        delivery = cls._make((owner_token, key, *origin, *waiting, *sent, properties))
+        delivery = cls._make((owner_token, key, *origin, *waiting, *sent, properties, is_unchecked))
         return delivery._replace(**noted) if noted else delivery
 
     @property

@@ -350,7 +350,7 @@ def _reserve(
     seconds = _life(task, call.options, message)
     give_up_at = time.monotonic() + LEAVING_FOR
     while True:
-        reservation = locks.store.reserve(key, claimant, seconds)
+        reservation = locks.hangs.call(key, partial(locks.store.reserve, key, claimant, seconds))
         holder = reservation.holder
         if reservation.is_reserved:
             return reservation

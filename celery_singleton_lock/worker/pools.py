@@ -6,7 +6,7 @@ renewed for as long as its run lives, every warning and piece of advice has to g
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from packaging.version import Version
 
@@ -64,3 +64,10 @@ def pool_named(name: str, celery_version: str | None = None) -> Pool:
         is_new = Version(celery_version).release >= (5, 5) if celery_version else None
         return pool._replace(can_terminate=is_new)
     return pool
+
+
+def has_child_processes(worker: Any) -> bool:
+    """Whether the worker runs tasks in processes of their own."""
+    from celery.concurrency.prefork import TaskPool  # only workers need it
+
+    return issubclass(worker.pool_cls, TaskPool)

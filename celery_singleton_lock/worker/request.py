@@ -43,7 +43,7 @@ from ..messages.headers import (
 )
 from ..messages.window import due_time
 from ..options.lock_options import LockOptions, ignores_result
-from ..state import consumer_state
+from ..state import app_state, consumer_state
 from .brokers.base import fetched_from
 from .brokers.limits import known_ack_timeout
 from .brokers.redis_restore import get_early_restore
@@ -264,7 +264,7 @@ class SingletonRequest(ReportingRequest):
 
     def child_key(self, pid: int) -> tuple[str, str] | None:
         """The lock key and the owner token that the child ``pid`` has derived, if it has."""
-        return self._locks.child_keys.read(pid, self._owner_token) if self._locks else None
+        return self._locks.shared.child_keys.read(pid, self._owner_token) if self._locks else None
 
     def has_body_ended(self, pid: int) -> bool:
         """Whether the body has ended: the child ``pid`` has reported, or is gone."""
@@ -512,6 +512,10 @@ def _unless_requeued(execute_using_pool: Callable[..., Any]) -> Callable[..., An
     def execute(self: SingletonRequest, pool: Any, **kwargs: Any) -> Any:
         if self._early_restore and self._early_restore.is_stopping:
             raise TaskRevokedError(self.id)  # Celery frees the slot, and reports nothing
+        locks = self._locks or app_state(self.app).locks.get(os.getpid())  # or it is a plain step
+        if locks and not locks.is_ready():
+            self._delivery = self._delivery._replace(is_unchecked=True)
+            self._pass_to_child()
         if self._revoke_record:  # again, because Celery may have forgotten the revoke by now
             self._revoke_record.apply(self)
         self.is_in_pool = True

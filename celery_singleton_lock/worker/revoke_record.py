@@ -16,12 +16,14 @@ from celery import bootsteps
 from celery.worker import state as worker_state
 
 from ..app.locks import AppLocks
+from ..errors import StoreError
 from ..escaping import task_id_str
 from ..locking.keys import revoked_key
 from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..locking.stores.terms import arrival_of
 from ..options.lock_options import is_enabled
 from ..state import consumer_state
+from .store_check import is_outage
 
 #: Seconds for which a revoke is remembered, and how many are at most. That many take about 25 MB
 #: in Redis, and 40 MB in each worker.
@@ -31,7 +33,7 @@ AT_ONCE = 1000
 #: Seconds between two reads at least, and until the next try if the store has not answered.
 READ_INTERVAL, RETRY_AFTER = 1.0, 2.0
 #: Seconds for which a worker waits for the record before it consumes.
-LONGEST_WAIT = 30.0
+LONGEST_WAIT = 5.0
 #: Seconds after a revoke from which a call with that id is a new one, as in Celery. Until then it
 #: may be a retry, or a later step of a chain.
 REUSABLE_AFTER = 3 * 3600
@@ -48,6 +50,7 @@ class RevokeRecord:
         self._unsent: deque[str] = deque()
         self._read_until_us, self._next_read_at = 0, 0.0
         self._is_behind = self._is_exchanging = self._is_retry_due = False
+        self._locks.shared.status.lacks_revokes = True
 
     def add(self, task_ids: Iterable[Any]) -> None:
         """Record the ids of a revoke command."""
@@ -58,7 +61,8 @@ class RevokeRecord:
     def on_connection(self) -> None:
         """Read what was revoked while this worker was not connected."""
         self._is_retry_due = False  # Celery has dropped the timers of the last connection
-        self._update(LONGEST_WAIT)
+        is_hanging = self._locks.hangs.is_hanging(revoked_key(self._locks.address.key_prefix))
+        self._update(0.0 if is_hanging else LONGEST_WAIT)
 
     def on_fetch(self) -> None:
         """Calls come from a backlog. Read the revokes that only other workers have received."""
@@ -103,29 +107,41 @@ class RevokeRecord:
 
     def _exchange(self) -> None:
         """In the thread: write the ids that the store lacks, and read those that are new here."""
-        store = cast(RunsOperations, self._locks.store)
-        key = revoked_key(self._locks.address.key_prefix)
-        with self._locks.refusals("a revoked call in a backlog may run after a restart").logged():
+        status = self._locks.shared.status
+        refusals = self._locks.refusals("a revoked call in a backlog may run after a restart")
+        try:
+            if status.is_unchecked:
+                return
             while self._is_behind or self._unsent:
-                sent = [self._unsent[index] for index in range(min(AT_ONCE, len(self._unsent)))]
-                found = store.run_operation(
-                    EXCHANGE,
-                    key,
-                    task_ids="\n".join(sent),
-                    after_us=self._read_until_us,
-                    count=AT_ONCE,
-                    most=MOST_REMEMBERED,
-                    lives_ms=REMEMBERED_FOR * 1000,
-                )
-                for _ in sent:
-                    self._unsent.popleft()
-                for task_id, at_us in zip(found[::2], found[1::2], strict=True):
-                    self._revoked_at[task_id] = self._read_until_us = int(float(at_us))
-                    self._revoked_at.move_to_end(task_id)
-                while len(self._revoked_at) > MOST_REMEMBERED:
-                    self._revoked_at.popitem(last=False)
-                self._is_behind = len(found) == 2 * AT_ONCE
-        self._is_exchanging = False
+                self._exchange_some()
+            refusals.note_success()
+            status.lacks_revokes = False
+        except StoreError as error:
+            refusals.log(error)
+            if not is_outage(error):  # locks work without the record, which an ACL may forbid
+                status.lacks_revokes = False
+        finally:
+            self._is_exchanging = False
+
+    def _exchange_some(self) -> None:
+        sent = [self._unsent[index] for index in range(min(AT_ONCE, len(self._unsent)))]
+        found = cast(RunsOperations, self._locks.store).run_operation(
+            EXCHANGE,
+            revoked_key(self._locks.address.key_prefix),
+            task_ids="\n".join(sent),
+            after_us=self._read_until_us,
+            count=AT_ONCE,
+            most=MOST_REMEMBERED,
+            lives_ms=REMEMBERED_FOR * 1000,
+        )
+        for _ in sent:
+            self._unsent.popleft()
+        for task_id, at_us in zip(found[::2], found[1::2], strict=True):
+            self._revoked_at[task_id] = self._read_until_us = int(float(at_us))
+            self._revoked_at.move_to_end(task_id)
+        while len(self._revoked_at) > MOST_REMEMBERED:
+            self._revoked_at.popitem(last=False)
+        self._is_behind = len(found) == 2 * AT_ONCE
 
 
 class RevokeRecordStep(bootsteps.StartStopStep):

@@ -13,7 +13,7 @@ from celery.signals import worker_ready
 from celery.worker import state
 
 from ..app.commands import app_name
-from ..app.locks import AppLocks
+from ..app.shared_memory import shared_memory
 from ..compatibility import explain, missing
 from ..errors import ConfigurationError, SingletonError
 from ..escaping import get_logger
@@ -22,9 +22,9 @@ from ..messages.other_brokers import is_untested
 from ..options.lock_options import is_enabled
 from ..options.lookalikes import warn_of_missing_bases
 from ..state import app_state
-from . import startup_warnings
 from .pools import pool_name
 from .request import SingletonRequest
+from .store_check import BrokerWait, check_later, check_now
 
 logger = get_logger(__name__)
 
@@ -59,36 +59,23 @@ class StoreCheck(bootsteps.StartStopStep):
     def create(self, worker: Any) -> None:
         """Before the pool starts: test the store, and log warnings about the setup.
 
-        If the worker cannot lock, raises an error that makes it exit.
+        If the worker will never be able to lock, raises an error that makes it exit.
         """
+        shared_memory(worker.app).status.is_stopping = False
         try:
-            locks = AppLocks.of(worker.app)
-            locks.runs_in_children = has_child_processes(worker)
-            if not locks.store.is_shared_between_processes and locks.runs_in_children:
-                raise CeleryCommandException(
-                    f"{locks} cannot share locks between processes. Set singleton_store_url to a "
-                    "Redis URL, or start the worker with --pool threads or --pool solo",
-                    exit_code=1,
-                )
-            checked = (
-                getattr(task, "_singleton_checked", None) for task in worker.app.tasks.values()
-            )
-            tasks = list(filter(None, checked))
-            for options in tasks:
-                locks.check_store(options)
-            locks.check(tasks)
-            concerns = locks.store.concerns()
+            if not check_now(worker):
+                worker.steps.insert(0, BrokerWait(worker))
         except SingletonError as error:
             raise _refusal(error) from error
         except AttributeError:
             _check_names("address")
             raise
-        locks.stop_flag.set(False)
         _note_command_line(worker)
-        locks.store.close()  # the first children that are forked need not inherit a connection
-        logger.info("Singleton locks are stored in %s", locks)
-        for line in (*startup_warnings.on_tasks(worker), *concerns):
-            logger.warning(line)
+
+    def start(self, worker: Any) -> None:
+        """Once the pool has started: if the store was down, keep testing it in a thread."""
+        if shared_memory(worker.app).status.is_unchecked:
+            check_later(worker.app)
 
     def close(self, _worker: Any) -> None:
         """Celery's first hook in a shutdown, before it discards the runs that have not started."""
@@ -98,7 +85,7 @@ class StoreCheck(bootsteps.StartStopStep):
 
     def stop(self, worker: Any) -> None:
         """Notify the runs that wait in their slots that the worker stops."""
-        AppLocks.of(worker.app).stop_flag.set(True)
+        shared_memory(worker.app).status.is_stopping = True
 
     terminate = stop
 
@@ -149,10 +136,3 @@ def _check_names(condition: str) -> None:
 def _refusal(error: SingletonError | str) -> CeleryCommandException:
     """The exception that makes ``celery worker`` print this error and exit."""
     return CeleryCommandException(f"celery-singleton-lock: {error}", exit_code=1)
-
-
-def has_child_processes(worker: Any) -> bool:
-    """Whether the worker runs tasks in processes of their own."""
-    from celery.concurrency.prefork import TaskPool  # only workers need it
-
-    return issubclass(worker.pool_cls, TaskPool)

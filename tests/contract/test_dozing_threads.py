@@ -67,7 +67,10 @@ def dozing(monkeypatch):
 
     def dozing(store, **more):
         Room(store).enter("a", ttl=2 * HOUR)
-        its_locks, heard = SimpleNamespace(store=store, background=BackgroundJobs()), []
+        its_locks, heard = (
+            SimpleNamespace(store=store, is_ready=lambda: True, background=BackgroundJobs()),
+            [],
+        )
         calls = reporter.WaitReporter(
             its_locks,
             "here",

@@ -21,7 +21,6 @@ from celery_singleton_lock import (
     StoreError,
 )
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body import store_access
 from celery_singleton_lock.locking.stores.base import LockRequest
 from hearing import hearing
 
@@ -246,25 +245,10 @@ def test_a_lock_whose_release_failed_keeps_calls_out_for_its_ttl_and_no_longer(
     assert task.delay("anvil").state == states.SUCCESS
 
 
-def test_with_always_eager_a_store_that_is_down_is_not_asked_each_time(
-    app, locks, store, monkeypatch
-):
+def test_with_always_eager_a_store_that_recovers_is_used_again(app, locks, store):
     task = a_task(app, sell)
     locks.store = store
     store.is_down = True
-    monkeypatch.setattr(store_access, "OUTAGE_CACHE_FACTOR", 1e9)
-    for _ in range(3):
-        with pytest.raises(StoreError, match="away"):
-            task.delay("anvil").get()
-
-    assert store.asked == 2  # to take it, and to release it: the first time it may have answered
-
-
-def test_with_always_eager_a_store_that_recovers_is_used_again(app, locks, store, monkeypatch):
-    task = a_task(app, sell)
-    locks.store = store
-    store.is_down = True
-    monkeypatch.setattr(store_access, "OUTAGE_CACHE_FACTOR", 0)
     with pytest.raises(StoreError):
         task.delay("anvil").get()
 
@@ -273,12 +257,11 @@ def test_with_always_eager_a_store_that_recovers_is_used_again(app, locks, store
     assert task.delay("anvil").get() == "anvil"
 
 
-def test_without_always_eager_apply_tries_the_store_each_time(app, locks, store, monkeypatch):
+def test_without_always_eager_apply_tries_the_store_each_time(app, locks, store):
     task = a_task(app, sell)
     app.conf.task_always_eager = False
     locks.store = store
     store.is_down = True
-    monkeypatch.setattr(store_access, "OUTAGE_CACHE_FACTOR", 1e9)
     assert isinstance(task.apply(("anvil",)).result, StoreError)
 
     store.is_down = False

@@ -17,7 +17,9 @@ from celery import Celery
 import celery_singleton_lock
 from celery_singleton_lock import LockEvent, forks, lock, lock_acquired, lock_refused, prometheus
 from celery_singleton_lock.app.background import BackgroundJobs
+from celery_singleton_lock.app.hangs import Hangs
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.app.shared_memory import SharedMemory
 from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.features.workflow.ends import UnsentEnds
 from celery_singleton_lock.features.workflow.members import Member
@@ -94,6 +96,16 @@ def renewing():
         return operation, renewer
 
     return prepare
+
+
+def probing():
+    class Unprobed(Hangs):
+        def _wait(self, server, key):
+            pass
+
+    hangs = Unprobed(MemoryStore(), "", SharedMemory())
+    hangs.wait_in_thread(KEY)
+    return lambda: (partial(hangs.wait_in_thread, KEY), hangs)
 
 
 def handing_back():
@@ -301,6 +313,7 @@ def keeping_an_end():
 
 #: Where a mutex is, and what takes it.
 OPERATIONS = {
+    ("app/hangs.py", "_mutex"): probing,
     ("app/background.py", "_starting"): running_in_background,
     ("forks.py", "_mutex"): blocking_forks,
     ("worker/waiting/wakeups.py", "_mutex"): waking,

@@ -33,7 +33,7 @@ from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
 from ...signals import lock_released
 from ...state import app_state
-from ...worker.worker_check import has_child_processes
+from ...worker.pools import has_child_processes
 from .header import is_text, parse_workflow
 
 logger = get_logger(__name__)

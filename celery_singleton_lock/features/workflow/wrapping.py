@@ -25,6 +25,7 @@ from ...state import task_state
 from ...worker.received import received
 from ...worker.request_class import combined_request
 from ...worker.waiting.parking import get_parking
+from ...worker.waiting.step import outage_strategy
 from .ends import MESSAGE_NAME, collect_ends, receive_ends
 from .header import HEADER
 from .publishing import watch_publishes_last
@@ -136,7 +137,7 @@ def _by_header(task: Any, consumer: Any, make: Callable[[], Any]) -> Callable[..
     for_others, own = make(), vars(task).get("Request")
     task.Request = _with_steps(symbol_by_name(task.Request))  # type: ignore[no-untyped-call]
     try:
-        for_steps = make()
+        for_steps = outage_strategy(consumer, make)
     finally:
         del task.Request
         vars(task).update({"Request": own} if own else {})

@@ -51,6 +51,7 @@ from ..brokers.tls_buffer import TlsBuffer
 from .intake import BUSY_FOR
 from .lines import REPORTED, Lines, Moment, Todo
 from .notices import log_wait, warn_of_priority
+from .outage import OutageRetries
 from .overflow import Overflow, has_waiting_tasks
 from .reporter import WaitReporter
 from .runs import Run, State
@@ -92,6 +93,7 @@ class Parking:
             locks, name, self._make_report, self._on_wakeup, consumer.hostname, is_solo
         )
         self._timers = WaitTimers(consumer, self._reporter, self._on_due)
+        self.outage_retries = OutageRetries(consumer, locks, self._timers, self._wakeups)
         look_again = partial(consumer.call_soon, self.send_without_lock)
         self._stall_check = StallCheck(locks, look_again, self._reporter.dozes)
         self._is_beating = False
@@ -142,6 +144,7 @@ class Parking:
     def close(self) -> None:
         """Forget all parked runs. The broker delivers them again."""
         self._mover.jobs.close()
+        self.outage_retries.close()
         with self._mutex:
             self._timers.stop_all()
             self._lines = Lines(self._lines.is_solo)

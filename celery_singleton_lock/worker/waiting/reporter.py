@@ -69,6 +69,7 @@ class WaitReporter:
         is_solo: bool = False,
     ) -> None:
         self._store, self._background = locks.store, locks.background
+        self._locks = locks
         self._process_name = process_name
         self._waiting = waiting
         self._on_handover = on_handover
@@ -199,6 +200,8 @@ class WaitReporter:
         dozed_at = {report.key: self._dozed_at.pop(report.key, asked_at) for report in parked}
         dozes: Mapping[str, Doze] = {}
         try:
+            if not self._locks.is_ready():  # or locks would be handed to runs that may not start
+                raise self._locks.not_ready()
             if may_doze:
                 dozes = self._store.park_and_doze(parked)
                 out_of_reach = {key: asked_at for key, doze in dozes.items() if doze.is_paused}

@@ -93,7 +93,7 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
 
     consumer.on_task_request, consumer.apply_eta_task = handle, apply_eta_task
     try:
-        strategy = make_strategy()
+        strategy = outage_strategy(consumer, make_strategy)
     finally:
         consumer.on_task_request, consumer.apply_eta_task = to_pool, to_pool_when_due
 
@@ -110,3 +110,21 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
         return strategy(message, body, ack, reject, *args, **kwargs)
 
     return receive
+
+
+def outage_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Any:
+    """Make a strategy under which the runs that an outage has delayed take turns."""
+    to_pool = consumer.apply_eta_task
+
+    def apply_eta_task(request: Any) -> None:
+        parking = get_parking(consumer)
+        if parking and request.waiting.away_since is not None:
+            parking.outage_retries.add(request, to_pool)
+        else:
+            to_pool(request)
+
+    consumer.apply_eta_task = apply_eta_task
+    try:
+        return make_strategy()
+    finally:
+        consumer.apply_eta_task = to_pool

@@ -55,7 +55,7 @@ class WaitTimers:
 
     def start(self, run: Run, found_pause: bool) -> None:
         """Begin the wait of a run."""
-        longest, patience = self._longest_stay(run.request), self._patience(run.request)
+        longest, patience = self.longest_stay(run.request), self._patience(run.request)
         if found_pause:  # by then, the store has answered whether the lock is still paused
             patience = max(patience, 2 * HEARTBEAT_INTERVAL)
         before = self._reporter.out_of_reach_for(run.key)
@@ -103,7 +103,7 @@ class WaitTimers:
             return False
         stay, now = self._stays[run], time.monotonic()
         if is_renewed:
-            stay.until = now + self._longest_stay(run.request)
+            stay.until = now + self.longest_stay(run.request)
         if (left := min(self._patience_left(run), stay.until - now)) > 0:
             self._schedule(run, left)
         return left > 0
@@ -119,7 +119,7 @@ class WaitTimers:
         before = self._stays[run].out_of_reach_before
         return max(0.0, self._reporter.out_of_reach_for(run.key) - before)
 
-    def _longest_stay(self, request: Any) -> float:
+    def longest_stay(self, request: Any) -> float:
         """Seconds for which the run may be parked at most, even if its lock is still held."""
         options = self._consumer.connection.transport_options
         limit = request.delivery.visibility_timeout or read_visibility_timeout(options)

@@ -173,7 +173,7 @@ def test_the_newest_call_stops_the_running_one_and_skips_those_in_between(render
 
 def test_a_worker_whose_clock_is_a_little_behind_does_not_swap_calls(render):
     older = render.call(1)
-    AppLocks.of(render.app).clock_ahead = -0.5
+    AppLocks.of(render.app).shared.status.clock_ahead = -0.5
     newest = render.call(2)
 
     assert [render.run(call).state for call in (older, newest)] == ["REVOKED", "SUCCESS"]

@@ -12,6 +12,7 @@ from celery_singleton_lock.app.address import StoreAddress
 from celery_singleton_lock.app.background import BackgroundJobs
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.app.outages import Outages
+from celery_singleton_lock.app.shared_memory import SharedMemory
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.polling import Poller
 from celery_singleton_lock.locking.renewal import LeaseRenewer
@@ -124,13 +125,15 @@ def asking_for_a_lock(store, fail):
 
 
 def ending_without_a_body(store, fail):
-    locks = AppLocks(StoreAddress(lambda: store, "", "a test"), Mock(), Mock(), Mock())
+    locks = AppLocks(StoreAddress(lambda: store, "", "a test"), SharedMemory())
     store.decline = fail
     return lambda: locks.decline(KEY, "token")
 
 
 def _locks(store):
-    return SimpleNamespace(store=store, background=SimpleNamespace(run=lambda job: job()))
+    return SimpleNamespace(
+        store=store, is_ready=lambda: True, background=SimpleNamespace(run=lambda job: job())
+    )
 
 
 def _reporter(store):

@@ -29,7 +29,7 @@ def test_an_unexpected_error_does_not_kill_the_reporter_threads(monkeypatch, ver
 
     setattr(store, verb, fail_once)
     monkeypatch.setattr(reporter_module, "HEARTBEAT_INTERVAL", 0.01)
-    locks = SimpleNamespace(store=store, background=BackgroundJobs())
+    locks = SimpleNamespace(store=store, is_ready=lambda: True, background=BackgroundJobs())
 
     # When a run waits for a free lock
     reporter = reporter_module.WaitReporter(
@@ -57,7 +57,9 @@ def test_a_report_requested_after_a_decline_is_sent_after_it(monkeypatch):
     monkeypatch.setattr(
         reporter_module, "time", SimpleNamespace(monotonic=FakeClock(), sleep=lambda _: None)
     )
-    locks = SimpleNamespace(store=store, background=SimpleNamespace(run=background.append))
+    locks = SimpleNamespace(
+        store=store, is_ready=lambda: True, background=SimpleNamespace(run=background.append)
+    )
     reporter = reporter_module.WaitReporter(
         locks, "here", lambda _: ([], False, 0), lambda *_: None
     )
@@ -80,7 +82,7 @@ def test_the_reporter_measures_the_time_spent_in_outages_and_pauses(monkeypatch,
         reporter_module, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None)
     )
     background = SimpleNamespace(run=lambda job: job())
-    locks, seen = SimpleNamespace(store=store, background=background), []
+    locks, seen = SimpleNamespace(store=store, is_ready=lambda: True, background=background), []
     waiting = [ParkedRun(1, "a", "task")], True, 1
     reporter = reporter_module.WaitReporter(locks, "here", lambda _: waiting, lambda *_: None)
     monkeypatch.setattr(reporter, "_listen_for", lambda *_, **__: None)
@@ -118,7 +120,9 @@ def test_a_doze_counts_as_outage_time_only_if_the_store_times_out(
     monkeypatch.setattr(
         reporter_module, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None)
     )
-    locks = SimpleNamespace(store=store, background=SimpleNamespace(run=lambda job: job()))
+    locks = SimpleNamespace(
+        store=store, is_ready=lambda: True, background=SimpleNamespace(run=lambda job: job())
+    )
     reporter = reporter_module.WaitReporter(
         locks, "here", lambda _: ([], False, 0), lambda *_: None
     )

@@ -157,7 +157,7 @@ def test_a_childs_lease_has_the_key_that_the_child_writes_and_keeps_no_request_a
     lease = request._child_lease
     assert lease.claim.key == request.delivery.key
 
-    AppLocks.of(request.app).child_keys.write(request.delivery.owner_token, "written")
+    AppLocks.of(request.app).shared.child_keys.write(request.delivery.owner_token, "written")
     assert lease.claim.key == "written"
 
     state.task_ready(request)

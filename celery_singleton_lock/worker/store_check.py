@@ -1,0 +1,152 @@
+"""Tests a worker's lock store: before the pool starts, or as soon as the store is up.
+
+A store that is set up wrongly stops the worker, because waiting would not help. One that is down
+must not, because the app's other tasks do not need it (R13).
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from typing import Any
+
+from celery import bootsteps
+from celery.exceptions import WorkerShutdown
+from celery.worker import state
+
+from ..app.locks import AppLocks
+from ..errors import NO_ANSWER, ConfigurationError, SingletonError, StoreError
+from ..escaping import get_logger
+from ..forks import without_forks
+from ..locking.stores.refusals import error_cause
+from ..options.lock_options import LockOptions
+from . import startup_warnings
+from .pools import has_child_processes
+
+logger = get_logger(__name__)
+
+#: Seconds until the next test, if the store is down, and if it is set up wrongly.
+RETRY_IF_DOWN, RETRY_IF_WRONG = 1.0, 5.0
+
+#: Errors with which a Redis answers while it is full, busy or incomplete.
+_PASSING = re.compile(
+    r"\b(OOM|maxmemory|BUSY|MISCONF|CLUSTERDOWN|MASTERDOWN|TRYAGAIN|NOREPLICAS)\b"
+)
+#: Errors that redis-py reports as a failure to connect, although a server has answered.
+_WRONG = re.compile(
+    r"invalid (username-)?password|without any password|[Aa]uthenticat|has no master named"
+    r"|CERTIFICATE_|WRONG_VERSION_NUMBER|Protocol Error|DB index"
+)
+
+
+def is_outage(error: SingletonError) -> bool:
+    """Whether an error of the store may end without a change to the setup."""
+    if not isinstance(error, StoreError):
+        return False
+    text = str(error)
+    if error.is_refused:
+        return bool(_PASSING.search(text))
+    return NO_ANSWER in text and not _WRONG.search(text)
+
+
+def check_now(worker: Any) -> bool:
+    """Test the store, or note that it is unchecked if it is down. Log warnings about the setup.
+
+    Returns:
+        False if only the broker knows the store's address, and is down.
+
+    Raises:
+        SingletonError: The setup is wrong.
+    """
+    try:
+        locks = AppLocks.of(worker.app)
+    except StoreError as error:
+        if is_outage(error):
+            return False
+        raise
+    locks.runs_in_children = has_child_processes(worker)
+    if locks.runs_in_children and not locks.store.is_shared_between_processes:
+        raise ConfigurationError(
+            f"{locks} cannot share locks between processes. Set singleton_store_url to a "
+            "Redis URL, or start the worker with --pool threads or --pool solo"
+        )
+    for options in _lock_options(worker.app):
+        locks.check_store(options)
+    try:
+        _check(worker.app)
+    except StoreError as error:
+        if locks.address.stands_in_for or not is_outage(error):
+            raise
+        locks.shared.status.is_unchecked = True
+        logger.warning("%s. Starting anyway: tasks that need a lock wait until it is up", error)
+        locks.outages.record("check", error)
+    locks.store.close()  # the first children that are forked need not inherit a connection
+    for line in startup_warnings.on_tasks(worker):
+        logger.warning(line)
+    return True
+
+
+def check_later(app: Any) -> None:
+    """Start a thread that tests the store until it passes, or the worker stops."""
+    threading.Thread(
+        target=_keep_checking, args=(app,), name="singleton-check", daemon=True
+    ).start()
+
+
+def _keep_checking(app: Any) -> None:
+    locks = AppLocks.of(app)
+    logged_cause = None
+    while not locks.is_stopping():
+        try:
+            _check(app)
+        except SingletonError as error:
+            if is_outage(error):
+                time.sleep(RETRY_IF_DOWN)
+                continue
+            if error_cause(error) != logged_cause:
+                logged_cause = error_cause(error)
+                line = "%s. Tasks that need a lock wait until this is fixed; checking every %d s"
+                logger.error(line, error, RETRY_IF_WRONG)
+            time.sleep(RETRY_IF_WRONG)
+        else:
+            with without_forks():
+                locks.outages.record("check", None)
+            return
+
+
+def _check(app: Any) -> None:
+    locks = AppLocks.of(app)
+    locks.check(_lock_options(app))
+    concerns = locks.store.concerns()
+    locks.shared.status.is_unchecked = False
+    logger.info("Singleton locks are stored in %s", locks)
+    for line in concerns:
+        logger.warning(line)
+
+
+def _lock_options(app: Any) -> list[LockOptions]:
+    checked = [getattr(task, "_singleton_checked", None) for task in list(app.tasks.values())]
+    return list(filter(None, checked))
+
+
+class BrokerWait(bootsteps.StartStopStep):
+    """Waits for a broker that also stores the locks, because the pool has to inherit its address.
+
+    Celery's consumer does the waiting, so its settings, its log and its signals apply.
+    """
+
+    def start(self, worker: Any) -> None:
+        """Celery's hook, before all other steps start."""
+        try:
+            while not self._check_when_connected(worker):
+                time.sleep(RETRY_IF_DOWN)
+                state.maybe_shutdown()
+        except SingletonError as error:
+            logger.critical("celery-singleton-lock: %s", error)
+            raise WorkerShutdown(1) from error
+
+    def _check_when_connected(self, worker: Any) -> bool:
+        with worker.app.connection_for_write() as connection:
+            worker.consumer.ensure_connected(connection)
+        return check_now(worker)

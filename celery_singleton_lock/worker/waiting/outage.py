@@ -1,0 +1,75 @@
+"""In an outage of the store, lets only a few of the calls that it has delayed try again.
+
+Each try takes a slot and a new message. If thousands of calls tried every few seconds, no other
+task would get a slot (R13). So they stay in the main process as if their eta had not come, and take
+turns. As soon as one reaches the store, all follow.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from celery.worker import state
+
+from ...app.locks import AppLocks
+from .timers import WaitTimers
+from .wakeups import WakeupPipe
+
+#: Seconds between two tries of one worker.
+TRY_EVERY = 0.2
+
+
+class _Due(NamedTuple):
+    request: Any
+    to_pool: Callable[[Any], None]
+    #: When it expires, or the broker's timeout for its message is near, by the monotonic clock.
+    stays_until: float
+
+
+class OutageRetries:
+    """The calls that are due during one connection to the broker. Only Celery's timer calls it."""
+
+    def __init__(
+        self, consumer: Any, locks: AppLocks, timers: WaitTimers, wakeups: WakeupPipe
+    ) -> None:
+        self._consumer = consumer
+        self._locks = locks
+        self._timers = timers
+        self._wakeups = wakeups
+        self._due: deque[_Due] = deque()
+        self._has_timer = False
+
+    def add(self, request: Any, to_pool: Callable[[Any], None]) -> None:
+        """Call ``to_pool`` with a request whose eta has come, when it is its turn."""
+        self._keep_loop_awake()
+        stays_until = time.monotonic() + self._timers.longest_stay(request)
+        self._due.append(_Due(request, to_pool, stays_until))
+        if not self._has_timer:
+            self._send_next()
+
+    def close(self) -> None:
+        """Forget all calls. The broker delivers them again."""
+        self._due.clear()
+
+    def _send_next(self) -> None:
+        try:
+            due = self._due.popleft()
+        except IndexError:
+            self._has_timer = False
+            return
+        self._has_timer = True
+        is_out_of_turn = due.stays_until <= time.monotonic() or due.request.id in state.revoked
+        if self._locks.shared.status.is_failing and not is_out_of_turn:
+            self._locks.hangs.watch_all()
+            self._consumer.timer.call_after(TRY_EVERY, self._send_next)
+        else:
+            self._keep_loop_awake()
+            self._consumer.timer.call_after(0, self._send_next)
+        due.to_pool(due.request)
+
+    def _keep_loop_awake(self) -> None:
+        """After ten timers in a row, Celery's loop would sleep for a second."""
+        self._wakeups.call(lambda: None)
