@@ -93,6 +93,11 @@ def revoked_key(prefix: str) -> str:
     return f"{prefix}{{0}}:revoked"
 
 
+def recently_revoked_key(prefix: str) -> str:
+    """Likewise for the workers that have no backlogs, which record far fewer."""
+    return f"{prefix}{{0}}:revoked:recent"
+
+
 def backlogs_key(prefix: str, vhost: str) -> str:
     """The key under which workers record the backlogs in a vhost of RabbitMQ."""
     return f"{prefix}{{0}}:backlogs:{vhost}"

@@ -3,6 +3,10 @@
 Celery keeps them only in the workers' memory, for three hours. But a call may wait for days, in a
 backlog where no worker sees it. So each worker adds the ids that it receives to one sorted set, and
 keeps a copy of that set. A run is checked against the copy, which costs no round trip.
+
+A revoke does not name its task, so those of plain tasks are recorded too. A worker without backlogs
+therefore writes to a second, much smaller set. It must not trim the first, on which other workers
+rely. Every worker reads both.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from __future__ import annotations
 import time
 from collections import OrderedDict, deque
 from collections.abc import Iterable
+from hashlib import blake2b
 from typing import Any, cast
 
 from celery import bootsteps
@@ -18,16 +23,19 @@ from celery.worker import state as worker_state
 from ..app.locks import AppLocks
 from ..errors import StoreError
 from ..escaping import task_id_str
-from ..locking.keys import revoked_key
+from ..locking.keys import recently_revoked_key, revoked_key
 from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..locking.stores.terms import arrival_of
 from ..options.lock_options import is_enabled
 from ..state import consumer_state
 from .store_check import is_outage
+from .waiting.step import ParkingStep
 
 #: Seconds for which a revoke is remembered, and how many are at most. That many take about 25 MB
 #: in Redis, and 40 MB in each worker.
 REMEMBERED_FOR, MOST_REMEMBERED = 30 * 86_400, 200_000
+#: How many are remembered where no call can be in a backlog. They take about 2 MB.
+MOST_WITHOUT_BACKLOGS = 15_000
 #: How many ids are written and read in one round trip.
 AT_ONCE = 1000
 #: Seconds between two reads at least, and until the next try if the store has not answered.
@@ -38,24 +46,72 @@ LONGEST_WAIT = 5.0
 #: may be a retry, or a later step of a chain.
 REUSABLE_AFTER = 3 * 3600
 _LONGEST_ID = 1024
+_UUID_LENGTH = 36
+
+
+class _Copy:
+    """One worker's copy of one sorted set, which has the ``most`` newest ids."""
+
+    def __init__(self, key: str, most: int) -> None:
+        self._key = key
+        self._most = most
+        self._read_until_us = 0
+        #: Task id → when it was last revoked, in µs by the store's clock; the oldest first.
+        self.revoked_at: OrderedDict[str, int] = OrderedDict()
+        self.unsent: deque[str] = deque()
+
+    def exchange(self, store: RunsOperations) -> None:
+        """Write the ids that the store lacks, and read those that are new here."""
+        has_more = True
+        while has_more or self.unsent:
+            sent = [self.unsent[index] for index in range(min(AT_ONCE, len(self.unsent)))]
+            found = store.run_operation(
+                EXCHANGE,
+                self._key,
+                task_ids="\n".join(sent),
+                after_us=self._read_until_us,
+                count=AT_ONCE,
+                most=self._most,
+                lives_ms=REMEMBERED_FOR * 1000,
+            )
+            for _ in sent:
+                self.unsent.popleft()
+            for task_id, at_us in zip(found[::2], found[1::2], strict=True):
+                self.revoked_at[task_id] = self._read_until_us = int(float(at_us))
+                self.revoked_at.move_to_end(task_id)
+            while len(self.revoked_at) > self._most:
+                self.revoked_at.popitem(last=False)
+            has_more = len(found) == 2 * AT_ONCE
+
+
+def _shortened(task_id: str) -> str:
+    """An id that takes no more memory than a UUID does."""
+    text = task_id.encode("utf-8", "surrogatepass")
+    return task_id if len(text) <= _UUID_LENGTH else blake2b(text, digest_size=16).hexdigest()
 
 
 class RevokeRecord:
-    """One worker's copy of the record. Only the main loop may call its public methods."""
+    """What one worker knows of the revokes. Only the main loop may call its public methods."""
 
-    def __init__(self, consumer: Any) -> None:
+    def __init__(self, consumer: Any, has_backlogs: bool) -> None:
         self._consumer, self._locks = consumer, AppLocks.of(consumer.app)
-        #: Task id → when it was last revoked, in µs by the store's clock; the oldest first.
-        self._revoked_at: OrderedDict[str, int] = OrderedDict()
-        self._unsent: deque[str] = deque()
-        self._read_until_us, self._next_read_at = 0, 0.0
+        self._has_backlogs = has_backlogs
+        prefix = self._locks.address.key_prefix
+        self._large = _Copy(revoked_key(prefix), MOST_REMEMBERED)
+        self._small = _Copy(recently_revoked_key(prefix), MOST_WITHOUT_BACKLOGS)
+        self._next_read_at = 0.0
         self._is_behind = self._is_exchanging = self._is_retry_due = False
         self._locks.shared.status.lacks_revokes = True
 
     def add(self, task_ids: Iterable[Any]) -> None:
         """Record the ids of a revoke command."""
-        texts = map(task_id_str, task_ids)
-        self._unsent += (text for text in texts if text.isprintable() and len(text) <= _LONGEST_ID)
+        for text in map(task_id_str, task_ids):
+            if not text.isprintable() or len(text) > _LONGEST_ID:
+                continue
+            if self._has_backlogs:
+                self._large.unsent.append(text)
+            else:
+                self._small.unsent.append(_shortened(text))
         self._update()
 
     def on_connection(self) -> None:
@@ -71,12 +127,15 @@ class RevokeRecord:
 
     def apply(self, request: Any) -> None:
         """If a call is revoked, tell Celery, which then drops it as it does any other."""
-        if self._revoked_at and self.covers(request):
+        if (self._large.revoked_at or self._small.revoked_at) and self.covers(request):
             worker_state.revoked.add(request.id)
 
     def covers(self, request: Any) -> bool:
         """Whether a call is revoked. A much later call that reuses its task id is not."""
-        revoked_at = self._revoked_at.get(task_id_str(request.id), 0) / 1_000_000
+        task_id = task_id_str(request.id)
+        in_large = self._large.revoked_at.get(task_id, 0)
+        in_small = self._small.revoked_at.get(_shortened(task_id), 0)
+        revoked_at = max(in_large, in_small) / 1_000_000
         if not revoked_at or revoked_at < time.time() - REMEMBERED_FOR:
             return False
         published_at = request.delivery.published_at  # unknown after send_task()
@@ -96,24 +155,30 @@ class RevokeRecord:
         elif not was_exchanging:  # or jobs would pile up while the store hangs
             background.run_and_wait_briefly(self._exchange)
         self._next_read_at = time.monotonic() + READ_INTERVAL
-        if (self._is_behind or self._unsent) and not self._is_retry_due:
+        if self._has_work() and not self._is_retry_due:
             self._is_retry_due = True
             self._consumer.timer.call_after(RETRY_AFTER, self._retry)
 
     def _retry(self) -> None:
         self._is_retry_due = False
-        if self._is_behind or self._unsent:
+        if self._has_work():
             self._update()
 
+    def _has_work(self) -> bool:
+        return bool(self._is_behind or self._large.unsent or self._small.unsent)
+
     def _exchange(self) -> None:
-        """In the thread: write the ids that the store lacks, and read those that are new here."""
+        """In the thread: bring both sets up to date, here and in the store."""
+        store = cast(RunsOperations, self._locks.store)
         status = self._locks.shared.status
         refusals = self._locks.refusals("a revoked call in a backlog may run after a restart")
         try:
             if status.is_unchecked:
                 return
-            while self._is_behind or self._unsent:
-                self._exchange_some()
+            while self._has_work():
+                self._large.exchange(store)
+                self._small.exchange(store)
+                self._is_behind = False
             refusals.note_success()
             status.lacks_revokes = False
         except StoreError as error:
@@ -123,32 +188,12 @@ class RevokeRecord:
         finally:
             self._is_exchanging = False
 
-    def _exchange_some(self) -> None:
-        sent = [self._unsent[index] for index in range(min(AT_ONCE, len(self._unsent)))]
-        found = cast(RunsOperations, self._locks.store).run_operation(
-            EXCHANGE,
-            revoked_key(self._locks.address.key_prefix),
-            task_ids="\n".join(sent),
-            after_us=self._read_until_us,
-            count=AT_ONCE,
-            most=MOST_REMEMBERED,
-            lives_ms=REMEMBERED_FOR * 1000,
-        )
-        for _ in sent:
-            self._unsent.popleft()
-        for task_id, at_us in zip(found[::2], found[1::2], strict=True):
-            self._revoked_at[task_id] = self._read_until_us = int(float(at_us))
-            self._revoked_at.move_to_end(task_id)
-        while len(self._revoked_at) > MOST_REMEMBERED:
-            self._revoked_at.popitem(last=False)
-        self._is_behind = len(found) == 2 * AT_ONCE
-
 
 class RevokeRecordStep(bootsteps.StartStopStep):
     """Gives Celery's consumer a :class:`RevokeRecord`, unless the lock store is a user's own."""
 
-    # So that each revoke is either in the record already, or comes as a command.
-    requires = ("celery.worker.consumer.control:Control",)
+    # After Control, so that each revoke is either in the record already, or comes as a command.
+    requires = ("celery.worker.consumer.control:Control", ParkingStep)
 
     def include_if(self, consumer: Any) -> bool:
         """Leave this step out if ``singleton_enabled`` is False."""
@@ -158,7 +203,8 @@ class RevokeRecordStep(bootsteps.StartStopStep):
         """Read the record at each connection, before the first message comes."""
         state = consumer_state(consumer)
         if isinstance(AppLocks.of(consumer.app).store, RunsOperations):
-            state.revoke_record = state.revoke_record or RevokeRecord(consumer)
+            has_backlogs = bool(state.parking and state.parking.has_backlogs)
+            state.revoke_record = state.revoke_record or RevokeRecord(consumer, has_backlogs)
             state.revoke_record.on_connection()
 
 

@@ -14,6 +14,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.terms import HEAD_START, with_urgency
 from celery_singleton_lock.worker import revoke_record
 from celery_singleton_lock.worker.revoke_record import REMEMBERED_FOR, RevokeRecord
+from patience import patient
 
 pytestmark = pytest.mark.quick
 
@@ -25,10 +26,10 @@ def stopped(new_stopped_store):
 
 @pytest.fixture
 def start_worker(stopped):
-    def start_worker():
+    def start_worker(has_backlogs=True):
         app = Celery(set_as_current=False, changes={"singleton_store_url": "memory://"})
         AppLocks.of(app).store = stopped[0]
-        record = RevokeRecord(SimpleNamespace(app=app, timer=Mock()))
+        record = RevokeRecord(SimpleNamespace(app=app, timer=Mock()), has_backlogs)
         record.on_connection()
         return record
 
@@ -37,6 +38,7 @@ def start_worker(stopped):
 
 @pytest.fixture(autouse=True)
 def same_clock(monkeypatch, stopped):
+    monkeypatch.setattr(revoke_record, "LONGEST_WAIT", 60.0)
     monkeypatch.setattr(
         revoke_record, "time", SimpleNamespace(time=stopped[1], monotonic=time.monotonic)
     )
@@ -67,7 +69,7 @@ def test_a_new_worker_knows_all_revokes_and_reads_a_thousand_in_a_round_trip(
 
     assert all(record.covers(call(task_id)) for task_id in [*task_ids, 7])
     assert not any(record.covers(call(task_id)) for task_id in ("call 2500", "two", "lines"))
-    assert asked.call_count == 3
+    assert asked.call_count == 3 + 1, "and one for the other set"
 
 
 def test_a_revoke_is_remembered_for_30_days_from_when_it_was_last_sent(start_worker, stopped):
@@ -82,7 +84,7 @@ def test_a_revoke_is_remembered_for_30_days_from_when_it_was_last_sent(start_wor
 
     for worker in (record, start_worker()):
         assert [worker.covers(call(name)) for name in ("once", "twice")] == [False, True]
-    assert list(worker._revoked_at) == ["twice", "another"]
+    assert list(worker._large.revoked_at) == ["twice", "another"]
 
 
 def test_only_the_newest_revokes_are_remembered(start_worker, monkeypatch):
@@ -92,7 +94,51 @@ def test_only_the_newest_revokes_are_remembered(start_worker, monkeypatch):
     for task_ids in ("abc", "a", "de"):
         revoke(record, *task_ids)
 
-    assert list(record._revoked_at) == list(start_worker()._revoked_at) == ["a", "d", "e"]
+    assert (
+        list(record._large.revoked_at) == list(start_worker()._large.revoked_at) == ["a", "d", "e"]
+    )
+
+
+@pytest.mark.parametrize("has_backlogs", [True, False])
+def test_a_worker_without_backlogs_records_fewer_and_trims_nobody_elses(
+    start_worker, monkeypatch, has_backlogs
+):
+    monkeypatch.setattr(revoke_record, "MOST_WITHOUT_BACKLOGS", 2)
+    revoke(start_worker(), "a", "b", "c")
+    revoke(start_worker(has_backlogs=False), "d", "e", "f" * 100)
+
+    record = start_worker(has_backlogs)
+
+    asked = [*"abcde", "f" * 100, "f" * 101]
+    assert [name for name in asked if not record.covers(call(name))] == ["d", "f" * 101]
+
+
+@pytest.mark.parametrize("length", [36, 300])
+def test_without_backlogs_the_record_takes_about_2_mb(private_server, length):
+    app = Celery(
+        set_as_current=False, changes={"singleton_store_url": patient(private_server.url())}
+    )
+    record = RevokeRecord(SimpleNamespace(app=app, timer=Mock()), has_backlogs=False)
+
+    revoke(record, *(f"{number:x>{length}}" for number in range(25_000)))
+
+    AppLocks.of(app).store.close()
+    with private_server.client() as client:
+        (key,) = client.keys()
+        assert key == "singleton:{0}:revoked:recent"
+        assert 1e6 < client.memory_usage(key, samples=0) < 2.5e6
+
+
+@pytest.mark.parametrize(
+    ("error", "is_ready"),
+    [(StoreError("did not answer"), False), (StoreError("NOPERM", is_refused=True), True)],
+)
+def test_runs_wait_for_the_record_unless_the_store_forbids_it(
+    start_worker, stopped, monkeypatch, error, is_ready
+):
+    monkeypatch.setattr(stopped[0], "run_operation", Mock(side_effect=error))
+
+    assert start_worker()._locks.is_ready() is is_ready
 
 
 HOUR, DAY = 3600, 86_400
@@ -141,7 +187,9 @@ def test_a_revoke_that_comes_while_the_store_is_down_is_recorded_afterwards(star
     assert start_worker().covers(call("export"))
 
 
-def test_calls_that_are_fetched_together_cost_one_read(start_worker, stopped, monkeypatch):
+def test_calls_that_are_fetched_together_cost_one_read_of_each_set(
+    start_worker, stopped, monkeypatch
+):
     monkeypatch.setattr(revoke_record, "READ_INTERVAL", 600.0)
     record = start_worker()
     record._next_read_at = 0.0
@@ -151,4 +199,4 @@ def test_calls_that_are_fetched_together_cost_one_read(start_worker, stopped, mo
         record.on_fetch()
 
     record._locks.background.run(lambda: None).wait(60)
-    assert asked.call_count == 1
+    assert asked.call_count == 2
