@@ -123,7 +123,9 @@ def _found_by_sentinel(pool: Any) -> RedisAddress:
 
 def _reusable_options(kwargs: Mapping[str, Any], *others: str) -> dict[str, Any]:
     """Celery's connection options without its timeouts, its pool size, and ``others``."""
-    left_out = (*_NOT_REUSED, *others)
+    left_out = [*_NOT_REUSED, *others]
+    if kwargs.get("socket_keepalive") is None:  # kombu's default would turn off that of redis-py 8
+        left_out += "socket_keepalive", "socket_keepalive_options"
     return {name: value for name, value in kwargs.items() if name not in left_out}
 
 

@@ -34,8 +34,8 @@ RENEW_AFTER = 1 / 3
 #: early. From then on they are due at the same time.
 RENEW_EARLY = 1 / 2
 #: Maximum seconds between two renewals of a lease, however long its ttl is. So a lease that has
-#: ended is soon forgotten.
-LONGEST_INTERVAL = 60.0
+#: ended is soon forgotten, and the connection of a holder is not closed as unused.
+LONGEST_INTERVAL = 20.0
 #: If the store does not answer, a lease is tried again after this part of its ttl.
 RETRY_AFTER = 1 / 10
 #: Seconds that the thread waits for another lease when there is none.

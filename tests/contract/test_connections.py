@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import threading
 import time
 from collections import deque
 from enum import Enum
@@ -14,9 +15,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from celery_singleton_lock.errors import StoreError
+from celery_singleton_lock.locking.renewal import LONGEST_INTERVAL
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
-from celery_singleton_lock.locking.stores.client import connections
+from celery_singleton_lock.locking.stores.client import connections, free_list
 from celery_singleton_lock.locking.stores.client import resp as wire
 from fault_proxy import FaultProxy
 from waiting import wait_until
@@ -78,12 +80,12 @@ def test_one_closed_connection_discards_all_pooled_connections(store, server):
     taken = [store._connections._new_connection() for _ in range(3)]
     for connection in taken:
         connection.connect()
-        store._connections._free.append((connection, time.monotonic()))
+        store._connections._free._entries.append((connection, time.monotonic()))
     server.client().client_kill_filter(_type="normal", skipme=True)
 
     assert acquire(store).is_acquired
 
-    ((left, _),) = store._connections._free
+    ((left, _),) = store._connections._free._entries
     assert left not in taken
 
 
@@ -155,14 +157,49 @@ def test_an_idle_connection_is_checked_before_it_is_used(
     store, server, monkeypatch, looked_at_after, is_looked_at
 ):
     acquire(store)
-    ((idle, _),) = store._connections._free
+    ((idle, _),) = store._connections._free._entries
     server.client().client_kill_filter(_type="normal", skipme=True)
-    wait_until(lambda: not connections._is_quiet(idle), "the connection is closed")
-    monkeypatch.setattr(connections, "CHECK_IDLE_AFTER", looked_at_after)
+    wait_until(lambda: not free_list._is_open(idle), "the connection is closed")
+    monkeypatch.setattr(free_list, "IDLE_AFTER", looked_at_after)
 
     answers, is_asked_twice = store._connections._ask([wire.packed(("PING",))])
 
     assert (answers, is_asked_twice) == (["PONG"], not is_looked_at)
+
+
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda store: acquire(store).is_acquired,
+        lambda store: store.renew(KEY, "a", 60.0),
+        lambda store: store.release(KEY, "a"),
+    ],
+    ids=["acquire", "renew", "release"],
+)
+def test_an_idle_connection_that_a_proxy_has_dropped_fails_no_call(store, proxy, monkeypatch, ask):
+    acquire(store)
+    monkeypatch.setattr(free_list, "IDLE_AFTER", 0.0)
+    proxy.forget()
+
+    assert ask(store)
+
+
+def test_unused_connections_are_closed_and_then_no_thread_is_left(private_server, monkeypatch):
+    monkeypatch.setattr(free_list, "CLOSED_AFTER", 0.1)
+    store, threads = store_from_url(private_server.url(), "the test"), set(threading.enumerate())
+    pool = store._connections
+
+    for _ in range(2):
+        for connection in [pool._connected() for _ in range(3)]:
+            pool._free.put(connection, pool._free.era)
+
+        with private_server.client() as client:
+            wait_until(lambda: len(client.client_list()) == 1, "only the test is connected")
+        wait_until(lambda: threads >= set(threading.enumerate()), "the thread has ended")
+
+
+def test_a_holder_keeps_its_connection_and_any_other_process_for_half_a_minute_at_most():
+    assert LONGEST_INTERVAL < free_list.CLOSED_AFTER <= 30
 
 
 @pytest.mark.usefixtures("long_lines")
@@ -182,7 +219,7 @@ def test_connections_can_be_closed_by_several_threads_at_once(store):
         def __bool__(self):
             return True
 
-    store._connections._free = ClosedByOthers()
+    store._connections._free._entries = ClosedByOthers()
 
     store.close()
 
@@ -191,28 +228,28 @@ def test_sequential_commands_reuse_one_connection(store):
     for _ in range(10):
         acquire(store)
 
-    assert len(store._connections._free) == 1
+    assert len(store._connections._free._entries) == 1
 
 
 def test_an_error_reply_does_not_close_the_connection(store, server):
     acquire(store)
-    (before,) = store._connections._free
+    (before,) = store._connections._free._entries
     server.client().set("singleton:{7}:1:other", "not a lock")
 
     with pytest.raises(StoreError, match="WRONGTYPE"):
         store.acquire(LockRequest("singleton:{7}:1:other", "a", 60.0, ME))
 
-    assert store._connections._free[0][0] is before[0]
+    assert store._connections._free._entries[0][0] is before[0]
 
 
 def test_a_forked_process_opens_its_own_connection(store, monkeypatch):
     acquire(store)
-    ((parents, _),) = store._connections._free
+    ((parents, _),) = store._connections._free._entries
     monkeypatch.setattr(os, "getpid", lambda: -1)
 
     assert acquire(store).is_acquired
 
-    ((own, _),) = store._connections._free
+    ((own, _),) = store._connections._free._entries
     assert own is not parents
     assert parents.is_connected if hasattr(parents, "is_connected") else parents._sock
 

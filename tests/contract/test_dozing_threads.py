@@ -203,21 +203,6 @@ def test_a_blocking_wait_may_exceed_the_socket_timeout_but_fails_on_a_silent_ser
             store.await_call("box", 1.1)
 
 
-@pytest.mark.parametrize(("spare_after", "left"), [(-1.0, 1), (HOUR, 3)])
-def test_a_long_wait_closes_the_connections_that_were_idle_for_long(
-    own_store, client, monkeypatch, spare_after, left
-):
-    pool = own_store._connections
-    for connection in [pool._connected() for _ in range(3)]:
-        pool._return_to_pool(connection, pool._era)
-    monkeypatch.setattr(connections, "SPARE_AFTER", spare_after)
-    client.lpush("box", f"b {KEY}")
-
-    assert own_store.await_call("box", HOUR) == (KEY, "b")
-
-    assert len(pool._free) == left
-
-
 def test_the_error_for_too_many_clients_suggests_raising_maxclients(own_store, client):
     client.config_set("maxclients", 1)
 

@@ -124,7 +124,7 @@ def test_without_backlogs_the_record_takes_about_2_mb(private_server, length):
 
     AppLocks.of(app).store.close()
     with private_server.client() as client:
-        (key,) = client.keys()
+        (key,) = client.keys("singleton:*")
         assert key == "singleton:{0}:revoked:recent"
         assert 1e6 < client.memory_usage(key, samples=0) < 2.5e6
 

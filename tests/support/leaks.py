@@ -122,9 +122,16 @@ def _dismiss_poller(poller: Any, _: threading.Thread, patch: pytest.MonkeyPatch)
     poller._event.set()
 
 
+def _dismiss_closer(free_list: Any, thread: threading.Thread, _: pytest.MonkeyPatch) -> None:
+    free_list._closer = None
+    for closer in getattr(thread, "_args", ()):
+        closer.set()
+
+
 #: The name of a thread of the package → what makes it end.
 DISMISSALS = {
     "singleton-background": _dismiss_background,
+    "singleton-idle": _dismiss_closer,
     "singleton-lease-renewal": _dismiss_renewer,
     "singleton-polling": _dismiss_poller,
 }

@@ -42,6 +42,7 @@ class FaultProxy:
         self._fault, self._error = "none", b""
         self._lost: Collection[str] = SCRIPTS
         self._links: set[asyncio.StreamWriter] = set()
+        self._forgotten: set[asyncio.StreamWriter] = set()
         # Bound and not listening: nobody else gets the port while connections are refused.
         self._reserved = _bound(0)
         self.port: int = self._reserved.getsockname()[1]
@@ -67,6 +68,10 @@ class FaultProxy:
     def freeze(self) -> None:
         """Take commands and say nothing. Who still waits when this ends gets what comes next."""
         self._set("freeze")
+
+    def forget(self) -> None:
+        """Swallow what comes over the connections that there are, as a NAT does after a while."""
+        self._forgotten = set(self._links)
 
     def cut(self) -> None:
         """Reset each connection at its next command, which is not carried out."""
@@ -142,6 +147,8 @@ class FaultProxy:
         try:
             while True:
                 command, name = await _next_command(reader)
+                if client in self._forgotten:
+                    continue
                 if name not in GREETING:
                     self.asked.append(name)
                 if self._fault == "freeze":

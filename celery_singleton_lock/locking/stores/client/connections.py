@@ -7,36 +7,32 @@ than a run needs for everything else about its lock.
 A connection is closed after any error, and after a signal in the middle of a command. Otherwise the
 next command could read the answer to the last one.
 
-The server may have closed a connection while it was not in use. A command that fails for that
-reason is sent again, once, over a new connection. So is one that is refused because the token of
-its connection has expired: the new connection logs in with a new token.
+While a connection was not in use, the server may have closed it, or a proxy may have dropped it
+without a word. A command that fails for such a reason is sent again, once, over a new connection.
+So is one that is refused because the token of its connection has expired: the new connection logs
+in with a new token.
 
 Where replicas have to confirm a lock, WAIT follows the script in the same packet.
 """
 
 from __future__ import annotations
 
-import os
 import time
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from redis.exceptions import AuthenticationError, NoScriptError, RedisError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
+from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from ..base import ALL_REPLICAS
 from ..scripts import Script
+from .free_list import FreeList
 from .refusals import WITHOUT_CONFIRMATION
 from .resp import Value, exchange, packed
 
-#: Seconds. A connection that was not in use for longer is checked before it is used again.
-CHECK_IDLE_AFTER = 10.0
-#: Seconds. A process that begins a long wait closes the connections that were not in use for
-#: longer. The one that renews leases every 10 s stays open.
-SPARE_AFTER = 12.0
 #: Seconds between two checks, during a long wait, whether another connection has failed.
 CHECKED_EVERY = 2.0
 #: Seconds that replicas have to confirm a write. Well below the time limit of a command.
@@ -148,7 +144,7 @@ class Route(ABC):
 
 
 class Connections(Route):
-    """A free list of connections to one server.
+    """The connections to one server.
 
     Args:
         new_connection: Makes a redis-py connection, which connects later.
@@ -169,12 +165,7 @@ class Connections(Route):
         self._mode = mode
         self._confirmed_by = confirmed_by
         self._on_unconfirmed = on_unconfirmed
-        #: Idle connections, each with when it was last used, by the monotonic clock.
-        self._free: deque[tuple[Any, float]] = deque()
-        #: Grows with each close(). A connection of an earlier era is closed after its use, and does
-        #: not return to the free list.
-        self._era = 0
-        self._pid = os.getpid()
+        self._free = FreeList()
         self._server = ""
         #: When the server started: by its own clock, and by our monotonic clock.
         self._started = 0.0, 0.0
@@ -232,29 +223,31 @@ class Connections(Route):
 
     def await_item(self, name: str, seconds: float) -> Any:
         """Wait in BLPOP, and give up if another thread finds that the server has failed."""
-        if connection := self._used_before():
+        connection, was_idle = self._free.take()
+        if was_idle:  # if a proxy has dropped it, this would miss each item until the wait ends
+            connection.disconnect()
+        elif connection:
             with suppress(AuthenticationError):  # its token has expired, so nothing was popped
                 return self._await_over(connection, name, seconds)
         return self._await_over(self._connected(), name, seconds)
 
     def _await_over(self, connection: Any, name: str, seconds: float) -> Any:
-        era, until = self._era, time.monotonic() + seconds
+        era, until = self._free.era, time.monotonic() + seconds
         try:
-            self._close_spares()
             connection.send_packed_command([packed(("BLPOP", name, f"{seconds:.3f}"))])
             while (left := until - time.monotonic()) > 0:
                 if connection.can_read(timeout=min(left, CHECKED_EVERY)):
                     break
-                if era != self._era:
+                if era != self._free.era:
                     raise RedisConnectionError("Another connection to this server has just failed")
             answer = connection.read_response()
         except BaseException as error:
             connection.disconnect()
             is_broken = isinstance(error, RedisError) and not isinstance(error, ResponseError)
-            if is_broken and era == self._era:
+            if is_broken and era == self._free.era:
                 self.close()  # the free connections lead to the same server
             raise
-        self._return_to_pool(connection, era)
+        self._free.put(connection, era)
         return answer
 
     def to_each_server(self) -> list[Route]:
@@ -274,13 +267,7 @@ class Connections(Route):
 
     def close(self) -> None:
         """Close the free connections now. Those in use are closed when their command ends."""
-        if self._pid != os.getpid():
-            # The parent process still uses its connections, so a forked child needs its own.
-            self._free, self._pid = deque(), os.getpid()
-        self._era += 1
-        with suppress(IndexError):  # another thread may take or close them at the same time
-            while True:
-                self._free.pop()[0].disconnect()
+        self._free.close()
 
     def _confirming(self, call: ScriptCall) -> tuple[bytes, ...]:
         """The command to send after a call so that replicas confirm its writes; ``()`` if none.
@@ -319,7 +306,8 @@ class Connections(Route):
         Raises:
             NotConnectedError: No connection could be opened, and nothing was sent.
         """
-        connection, era = self._used_before(), self._era
+        connection, was_idle = self._free.take()
+        era = self._free.era
         is_asked_again = connection is not None
         if connection is not None:
             try:
@@ -327,6 +315,9 @@ class Connections(Route):
             except AuthenticationError:
                 # Its token has expired. In a pipeline, the first commands may have run before that.
                 is_asked_again = len(questions) > 1
+            except RedisTimeoutError:
+                if not was_idle:
+                    raise
             except RedisConnectionError as error:
                 if type(error) is not RedisConnectionError:
                     # A subclass can be the server's answer: it is loading, or has too many clients.
@@ -337,7 +328,7 @@ class Connections(Route):
             if not is_asked_again:
                 raise NotConnectedError from error
             raise
-        return self._ask_over(connection, self._era, questions), is_asked_again
+        return self._ask_over(connection, self._free.era, questions), is_asked_again
 
     def _ask_over(self, connection: Any, era: int, questions: Sequence[bytes]) -> list[Any]:
         """Send packed commands over a connection, and return the answers or errors in their place.
@@ -354,21 +345,8 @@ class Connections(Route):
             if isinstance(error, (RedisError, OSError)):
                 self.close()  # the free connections lead to the same server, and may be dead, too
             raise
-        self._return_to_pool(connection, era)
+        self._free.put(connection, era)
         return answers
-
-    def _return_to_pool(self, connection: Any, era: int) -> None:
-        """Add a connection to the free list, unless :meth:`close` was called since ``era``."""
-        if era == self._era:
-            self._free.append((connection, time.monotonic()))
-        else:
-            connection.disconnect()
-
-    def _close_spares(self) -> None:
-        """Close the free connections that were idle for long, so that others can connect."""
-        with suppress(IndexError):  # none is left
-            while time.monotonic() - self._free[0][1] > SPARE_AFTER:
-                self._free.popleft()[0].disconnect()
 
     def _connected(self) -> Any:
         """A new connection, to a server of the right kind."""
@@ -411,22 +389,6 @@ class Connections(Route):
             raise UnfitServerError(UNFIT.get(mode, f"is a Redis server in {mode} mode"))
         if role != "master" and mode != "cluster":  # in a cluster, a replica names its primary
             raise UnfitServerError(UNFIT["replica"])
-
-    def _used_before(self) -> Any:
-        """Take a connection from the free list; ``None`` if none is left.
-
-        One that was idle for long is checked first, and dropped if the server has closed it.
-        """
-        if self._pid != os.getpid():
-            self.close()
-        while True:
-            try:
-                connection, since = self._free.pop()
-            except IndexError:
-                return None
-            if time.monotonic() - since < CHECK_IDLE_AFTER or _is_quiet(connection):
-                return connection
-            connection.disconnect()
 
 
 #: Mode or role that a server reports → why it cannot keep locks at this address.
@@ -471,11 +433,3 @@ def as_mapping(answer: Any) -> Mapping[str, Any]:
 def as_fields(info: str) -> dict[str, str]:
     """The fields in an answer to INFO."""
     return dict(line.split(":", 1) for line in info.splitlines() if ":" in line)
-
-
-def _is_quiet(connection: Any) -> bool:
-    """Whether a connection is open. If the server has closed it, there is something to read."""
-    try:
-        return not connection.can_read(timeout=0)
-    except (RedisError, OSError):
-        return False
