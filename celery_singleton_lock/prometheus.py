@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from billiard.process import current_process
-from celery.signals import worker_process_init, worker_ready
+from celery.signals import worker_init, worker_process_init, worker_ready
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram, start_http_server
 from prometheus_client import values as prometheus_values
 from prometheus_client.core import GaugeMetricFamily
@@ -28,6 +28,7 @@ from .mutexes import new_mutex
 from .options.lock_options import is_enabled
 from .options.policies import POLICIES
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
+from .state import app_state
 from .views import LockSnapshot, with_limits, with_seats
 from .worker.startup_warnings import tasks_that_lock
 
@@ -48,6 +49,9 @@ def _note_pool_slot(**_: Any) -> None:
     index = getattr(current_process(), "index", None)
     if index is not None:  # else it is the solo pool, which has no process of its own
         _pool_slots[os.getpid()] = f"{os.getppid()}-{index}"
+
+
+_note_pool_slot()  # a spawned process imports this module, and opens a file, before that signal
 
 
 def _process_id() -> str:
@@ -120,7 +124,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def count_locks(port: int | None = None) -> None:
-    """Record lock metrics in this process and in the processes that it forks.
+    """Record lock metrics in this process and in the pool processes of its worker.
 
     Call it where you create the app. The metrics go to prometheus_client's default registry. With
     the prefork pool, set ``PROMETHEUS_MULTIPROC_DIR`` to an empty directory before you start the
@@ -132,9 +136,19 @@ def count_locks(port: int | None = None) -> None:
     """
     for signal in (lock_acquired, lock_refused, lock_released, lease_lost, outage_began):
         signal.connect(_count)
+    worker_init.connect(_count_in_children_too)
     worker_ready.connect(_start_at_zero)
     if port is not None:
         worker_ready.connect(partial(_serve, port=port), weak=False, dispatch_uid=__name__)
+
+
+def _count_in_children_too(sender: Any, **_: Any) -> None:
+    """A spawned process imports the tasks, but perhaps not the module that creates the app."""
+    app_state(sender.app).child_setup.add(f"{__name__}:_count_in_spawned_child")
+
+
+def _count_in_spawned_child(_app: Any) -> None:
+    count_locks()
 
 
 def _start_at_zero(sender: Any, **_: Any) -> None:

@@ -1,7 +1,7 @@
 """What this package remembers about Celery's objects: an app, a task, and a worker's consumer.
 
-Each has one attribute for that, so the state ends with its object and none is a module global. A
-forked child starts with a copy. The imports are only for the annotations.
+Each has one attribute for that, so the state ends with its object. A forked child starts with a
+copy, and a spawned one gets a part of it. The imports are only for the annotations.
 """
 
 from __future__ import annotations
@@ -63,6 +63,9 @@ class AppState:
     worker_time_limits: tuple[float | None, float | None] = None, None
     #: Likewise what follows ``celery -A``, for the threads that cannot see the command line.
     typed_name: str = ""
+    #: Functions, as "module:name", that each spawned pool process calls with the app. They connect
+    #: the receivers that a forked process inherits.
+    child_setup: set[str] = field(default_factory=set)
     #: Lock name → the priorities of the calls that have waited in this worker.
     waiting_priorities: dict[str, list[Any]] = field(default_factory=dict)
     #: Queue that has just refused a message → until when it is not tried, and what to raise.
@@ -133,16 +136,42 @@ class ConsumerState:
     warned: set[str] = field(default_factory=set)
 
 
-def _accessor(new_state: type[State]) -> Callable[[Any], State]:
+def _accessor(new_state: Callable[[Any], State]) -> Callable[[Any], State]:
     def get_state(owner: Any) -> State:
         # setdefault() is atomic. A mutex could be held by another thread at the moment of a fork.
         attributes = vars(owner)
         found = attributes.get("_singleton_state")
-        return found or attributes.setdefault("_singleton_state", new_state())  # type: ignore[no-any-return]
+        return found or attributes.setdefault("_singleton_state", new_state(owner))  # type: ignore[no-any-return]
 
     return get_state
 
 
-app_state = _accessor(AppState)
-task_state = _accessor(TaskState)
-consumer_state = _accessor(ConsumerState)
+#: In a spawned pool process: the app that runs the tasks.
+_spawned_apps: list[Any] = []
+#: The settings that decide where an app's locks are.
+_LOCATION = "singleton_store_url", "singleton_key_prefix", "result_backend", "broker_url"
+
+
+def share_state_with_twins(app: Any) -> None:
+    """In a spawned pool process, have the user's ``app`` object count as the one that runs tasks.
+
+    Celery has unpickled the one, and importing the tasks creates the other. With a state of its
+    own, ``lock(app, ...)`` in a task would wait for the lock that this very task holds.
+    """
+    _spawned_apps.append(app)
+
+
+def _new_app_state(app: Any) -> AppState:
+    for spawned in _spawned_apps:
+        if _identity(app) == _identity(spawned):
+            return app_state(spawned)
+    return AppState()
+
+
+def _identity(app: Any) -> list[Any]:
+    return [app.main, *(app.conf.get(name) or app.conf.get(name.upper()) for name in _LOCATION)]
+
+
+app_state = _accessor(_new_app_state)
+task_state = _accessor(lambda _: TaskState())
+consumer_state = _accessor(lambda _: ConsumerState())

@@ -8,12 +8,15 @@ run's ``SingletonRequest``, which knows the lock key and the owner token, and ca
 from __future__ import annotations
 
 import os
+import signal
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from billiard import active_children
 from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import bootsteps
 
@@ -197,11 +200,13 @@ def _acks_on_timeout(task: Any) -> bool:
 
 def is_process_gone(pid: int) -> bool:
     """Whether this child process has ended. The pool can still reap it afterwards."""
-    try:
-        if hasattr(os, "waitid"):
+    if hasattr(signal, "CTRL_C_EVENT"):  # Windows, where signal 0 is Ctrl-C
+        return all(child.pid != pid for child in active_children())
+    if hasattr(os, "waitid"):  # on macOS, since Python 3.13
+        with suppress(ChildProcessError):  # it is reaped already, or a fork server has started it
             return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-        # macOS before Python 3.13: a dead child seems to live until the pool has reaped it.
-        os.kill(pid, 0)
-        return False
-    except (ChildProcessError, ProcessLookupError):  # reaped already
+    try:
+        os.kill(pid, 0)  # for this, a dead child lives until it is reaped
+    except (ProcessLookupError, PermissionError):
         return True
+    return False

@@ -13,6 +13,7 @@ from ..escaping import get_logger
 from ..forks import without_forks
 from ..options.lock_options import is_enabled
 from ..signals import LockEvent, lease_lost, lock_refused
+from ..state import app_state
 
 logger = get_logger(__name__)
 
@@ -33,11 +34,22 @@ class Monitoring(bootsteps.StartStopStep):
 
     def create(self, worker: Any) -> None:
         """Connect to the signals before the pool starts, so that its processes inherit that."""
-        self._app, self._worker_name = worker.app, worker.hostname
+        self._sender = _Sender(worker.app, worker.hostname, weak=True)  # it ends with the worker
+        app_state(worker.app).child_setup.add(f"{__name__}:send_from_spawned_child")
+
+
+def send_from_spawned_child(app: Any) -> None:
+    """Send the events of this process for as long as it lives."""
+    _Sender(app, app_state(app).worker_name, weak=False)
+
+
+class _Sender:
+    def __init__(self, app: Any, worker_name: str, weak: bool) -> None:
+        self._app = app
+        self._worker_name = worker_name
         self._background: tuple[int, BackgroundJobs] | None = None
-        # The signals hold these methods weakly: they are called for as long as the worker lives.
-        lock_refused.connect(self._on_refused)
-        lease_lost.connect(self._on_lost)
+        lock_refused.connect(self._on_refused, weak=weak)
+        lease_lost.connect(self._on_lost, weak=weak)
 
     def _on_refused(self, sender: Any, event: LockEvent, **_: Any) -> None:
         holder = event.holder.task_id if event.holder else None

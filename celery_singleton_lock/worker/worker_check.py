@@ -24,6 +24,7 @@ from ..options.lookalikes import warn_of_missing_bases
 from ..state import app_state
 from .pools import pool_name
 from .request import SingletonRequest
+from .spawning import is_spawning, pass_state_to_children
 from .store_check import BrokerWait, check_later, check_now
 
 logger = get_logger(__name__)
@@ -61,6 +62,9 @@ class StoreCheck(bootsteps.StartStopStep):
 
         If the worker will never be able to lock, raises an error that makes it exit.
         """
+        if is_spawning(worker):
+            _check_names("spawn")
+            pass_state_to_children(worker)
         shared_memory(worker.app).status.is_stopping = False
         try:
             if not check_now(worker):

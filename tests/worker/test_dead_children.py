@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -15,6 +16,7 @@ from celery.exceptions import WorkerLostError
 
 from asking import ask, command
 from celery_singleton_lock import locks
+from celery_singleton_lock.worker import dead_child
 from celery_singleton_lock.worker.dead_child import is_process_gone
 from held_messages import pass_on
 from lock_watch import executes, wait_for_renewal
@@ -56,6 +58,19 @@ def test_a_child_process_counts_as_gone_only_after_it_has_exited(monkeypatch, pl
             wait_until(lambda: is_process_gone(child.pid), "the child is gone")
             assert child.poll() == -signal.SIGKILL, "it was left to be reaped"
     assert is_process_gone(child.pid)
+
+
+def test_on_windows_no_signal_is_sent_to_find_that_out(monkeypatch):
+    monkeypatch.delattr(os, "waitid")
+    monkeypatch.delattr(os, "kill")
+    monkeypatch.setattr(signal, "CTRL_C_EVENT", 0, raising=False)
+    monkeypatch.setattr(dead_child, "active_children", lambda: [SimpleNamespace(pid=7)])
+
+    assert [is_process_gone(pid) for pid in (7, 8)] == [False, True]
+
+
+def test_a_process_that_a_fork_server_has_started_is_not_taken_for_dead():
+    assert not is_process_gone(os.getpid())  # no child of this process either
 
 
 # The main process could not derive the keys of the last two by itself.

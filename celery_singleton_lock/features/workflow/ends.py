@@ -90,6 +90,7 @@ class UnsentEnds:
         main_pid, to_main = app_state(app).unsent_ends or (os.getpid(), None)
         if to_main and main_pid != os.getpid():
             with suppress(OSError):
+                to_main.settimeout(LONGEST_WAIT)  # a spawned child gets the socket without it
                 for report in reports:
                     for text in _encoded(report):
                         to_main.send(text.encode())

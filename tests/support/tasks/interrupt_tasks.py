@@ -73,7 +73,10 @@ def _work(self, label, between=lambda: time.sleep(0.02)):
 
 
 def _render(name, **options):
-    @interrupting(name=f"{__name__}.{name}", lazy=False, **options)
+    # A spawned process would not give a task that is bound at once to the app that runs it.
+    is_lazy = "FORKED_BY_MULTIPROCESSING" in os.environ and name != "acked_early"
+
+    @interrupting(name=f"{__name__}.{name}", lazy=is_lazy, **options)
     def render(self, label):
         return _work(self, label)
 
