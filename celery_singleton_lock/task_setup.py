@@ -11,11 +11,13 @@ from .body.run import Run
 from .body.started import defer_started
 from .callers.results import combine_results
 from .errors import ConfigurationError, LockHeldError
+from .escaping import get_logger
 from .internals import is_asked_by_decorator, is_made_by_decorator, is_of_package
 from .messages.delivery import note_consumer
 from .options.names import ATTRIBUTES, DECLARED, own_attribute
 from .options.parsing import UnsupportedByAppError, are_errors_deferred, lock_options
 from .options.registry import Feature
+from .options.untidy_names import on_untidy_options
 from .state import app_state
 from .worker.brokers.redis_restore import EarlyRestoreStep
 from .worker.dead_child import DeadChildrenStep
@@ -28,6 +30,8 @@ from .worker.revoke_record import RevokeRecordStep
 from .worker.revokes import install_revoke_hooks
 from .worker.waiting.step import ParkingStep, parking_strategy
 from .worker.worker_check import StoreCheck
+
+logger = get_logger(__name__)
 
 
 def set_up_task(cls: Any, app: Any) -> None:
@@ -64,6 +68,8 @@ def set_up_task(cls: Any, app: Any) -> None:
         feature.on_bound(cls, app)
         for warning in feature.warnings(cls, options):
             warnings.warn(warning, stacklevel=2)
+    for line in on_untidy_options(cls):
+        logger.warning(line)
     throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
     cls.throws = (*(error for error in throws if error is not LockHeldError), LockHeldError)
     app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))

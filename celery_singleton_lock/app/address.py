@@ -17,6 +17,7 @@ from ..options.limits import as_count
 from ..options.lock_options import own_setting
 from ..options.names import add_namespace, namespaced_errors, setting_name
 from ..options.parsing import key_prefix
+from ..options.untidy_names import on_untidy_settings
 
 logger = get_logger(__name__)
 
@@ -53,6 +54,8 @@ def find_store(app: Any) -> StoreAddress:
     """
     with namespaced_errors(app):  # errors name settings with the app's namespace, such as CELERY_
         address = _find_store(app)
+    for line in on_untidy_settings(app):
+        logger.warning(line)
     return replace(address, origin=add_namespace(app, address.origin))
 
 

@@ -95,7 +95,7 @@ def _parse_rate(value: Any, origin: str) -> Rate:
     text = f"{value.starts}/{value.period:f}s" if isinstance(value, Rate) else value
     text = short_repr(text) if type(text) is int else text  # str() refuses a huge one
     text = str(text) if isinstance(text, (int, float)) else text
-    found = _RATE.fullmatch(text.strip()) if isinstance(text, str) else None
+    found = _RATE.fullmatch(strip_quotes(text)) if isinstance(text, str) else None
     if not found or math.isnan(unit := _unit(found[3] or "s")):
         raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {short_repr(value)}")
     starts, period = float(found[1]), float(found[2] or 1) * unit

@@ -18,6 +18,7 @@ from ..options.lock_options import LockOptions
 from ..options.lookalikes import warn_of_lookalikes, warn_of_missing_bases
 from ..options.names import add_namespace
 from ..options.policies import POLICIES
+from ..options.untidy_names import on_untidy_options, on_untidy_settings
 from .pools import Pool, pool_name, pool_named
 
 #: How many tasks a warning in the worker's log names at most.
@@ -47,7 +48,10 @@ def on_setup(worker: Any) -> Iterator[str]:
         *warn_of_missing_bases(worker.app),
         *_on_tasks(worker, _names),
         *_on_losses(worker.app, _names),
+        *on_untidy_settings(worker.app),
     ]
+    for task in tasks_that_lock(worker.app):
+        lines += on_untidy_options(type(task))
     if are_loggers_muted():
         lines.append(f"{MUTED}. {TO_UNMUTE}")
     return (add_namespace(worker.app, line) for line in lines)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import celery
 import pytest
@@ -68,7 +68,7 @@ def clock_ahead():
 )
 def shop(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("shop")
-    with redis_or_skip() as server:
+    with redis_or_skip() as server, ExitStack() as stack:
         settings = {
             "broker_url": server.url(),
             "result_backend": server.url(),
@@ -80,7 +80,7 @@ def shop(request, tmp_path_factory):
         (folder / "main.py").write_text(MAIN, "utf-8")
         (folder / "shop.py").write_text(SHOP.replace("SETTINGS", repr(settings)), "utf-8")
         worker = LocalWorker(folder, settings, concurrency=1, app_module="main")
-        request.addfinalizer(worker.teardown)
+        stack.callback(worker.teardown)
         worker.ready()
         app = Celery(set_as_current=False, changes={**settings, "folder": folder})
         yield app
