@@ -6,6 +6,7 @@ import getpass
 import os
 import re
 import socket
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from datetime import timedelta
@@ -16,7 +17,6 @@ from celery import Task
 from .app.locks import AppLocks
 from .app.overrides import Overrides, check_can_override, check_lifts_no_rate
 from .app.task_pauses import MARKER, TaskPauses, find_task_pauses, is_lock
-from .discarding import Discard, describe_unreachable, refuse_if_shared
 from .errors import ConfigurationError, Holder
 from .escaping import escape, get_logger, short_repr, shorten, strip_quotes
 from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
@@ -26,9 +26,6 @@ from .locking.stores.terms import Rate
 from .locking.stores.workflows import KeepsWorkflows, WorkflowStatus
 from .options.limits import parse_limit, parse_rates
 from .options.lock_options import parse_seconds
-from .worker.backlog.survey import waiting_in_backlogs
-from .worker.brokers.access import has_broker, impatient_connection
-from .worker.remote_command import may_use_broker
 
 logger = get_logger(__name__)
 
@@ -69,7 +66,7 @@ class Locks:
 
     def _statuses(self) -> Iterator[LockStatus]:
         """All locks, and the keys that make up the pauses of whole tasks."""
-        store, in_backlogs = self._locks.store, waiting_in_backlogs(self._app)
+        store, in_backlogs = self._locks.store, self._in_backlogs()
         for status in store.statuses(self.key_prefix):
             yield _with_more(status, in_backlogs.pop(status.key, 0))
         for key, count in in_backlogs.items():  # the store learns of these only from a worker
@@ -83,7 +80,12 @@ class Locks:
     def status(self, key: str) -> LockStatus:
         """Return who holds the lock, and how many tasks are waiting for it."""
         status = self._locks.store.status(key)
-        return _with_more(status, waiting_in_backlogs(self._app, key=key)[key])
+        return _with_more(status, self._in_backlogs(key)[key])
+
+    def _in_backlogs(self, key: str = "") -> Counter[str]:
+        from .worker.backlog.survey import waiting_in_backlogs  # most callers never need it
+
+        return waiting_in_backlogs(self._app, key=key)
 
     def holders(self, key: str) -> list[Holder]:
         """Return all holders, oldest first. With ``lock_limit``, there can be several."""
@@ -282,6 +284,10 @@ class Locks:
             StoreError: The lock store or the result backend is unreachable.
             kombu.exceptions.OperationalError: The broker is down.
         """
+        from .discarding import Discard, describe_unreachable, refuse_if_shared
+        from .worker.brokers.access import has_broker, impatient_connection
+        from .worker.remote_command import may_use_broker
+
         typed, key = key, self._key_or_wildcard(key, "discarded")
         name = name_and_digest(key)[0]
         if is_wildcard(key) and typed not in (name, f"{name}:*"):

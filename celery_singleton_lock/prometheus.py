@@ -30,7 +30,6 @@ from .options.policies import POLICIES
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
 from .state import app_state
 from .views import LockSnapshot, with_limits, with_seats
-from .worker.startup_warnings import tasks_that_lock
 
 logger = get_logger(__name__)
 
@@ -157,6 +156,8 @@ def _start_at_zero(sender: Any, **_: Any) -> None:
     Prometheus's rate() and increase() ignore the first value of a series. Without a 0 to start
     from, they would miss a task's first conflict, wait or lost lock after each restart.
     """
+    from .worker.startup_warnings import tasks_that_lock  # only workers need it
+
     names = [_label(task.name) for task in tasks_that_lock(sender.app)]
     # A policy that waits for the holder's result reports its own name as the outcome.
     sharing = [name for name, policy in POLICIES.items() if policy.shares_result]

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NoReturn
 
+from celery.signals import task_unknown, worker_ready
+
 from .app.context import wrap_task_call
+from .app.locks import AppLocks
 from .body.run import Run
 from .body.started import defer_started
 from .callers.results import combine_results
@@ -14,24 +18,30 @@ from .errors import ConfigurationError, LockHeldError
 from .escaping import get_logger
 from .internals import is_asked_by_decorator, is_made_by_decorator, is_of_package
 from .messages.delivery import note_consumer
+from .messages.headers import read_reserved_keys
+from .options.lookalikes import warn_of_missing_bases
 from .options.names import ATTRIBUTES, DECLARED, own_attribute
 from .options.parsing import UnsupportedByAppError, are_errors_deferred, lock_options
 from .options.registry import Feature
 from .options.untidy_names import on_untidy_options
 from .state import app_state
-from .worker.brokers.redis_restore import EarlyRestoreStep
-from .worker.dead_child import DeadChildrenStep
-from .worker.local_redelivery import LocalRedeliveryStep
-from .worker.monitoring import Monitoring
-from .worker.other_brokers import HandBackStep
-from .worker.remote_command import add_remote_command
-from .worker.request_class import combined_request
-from .worker.revoke_record import RevokeRecordStep
-from .worker.revokes import install_revoke_hooks
-from .worker.waiting.step import ParkingStep, parking_strategy
-from .worker.worker_check import StoreCheck
 
 logger = get_logger(__name__)
+
+# By name, so that a process which only sends tasks does not import the worker's code.
+_STORE_CHECK = "celery_singleton_lock.worker.worker_check:StoreCheck"
+_WORKER_STEPS = (
+    _STORE_CHECK,
+    "celery_singleton_lock.worker.monitoring:Monitoring",
+    "celery_singleton_lock.worker.dead_child:DeadChildrenStep",
+)
+_CONSUMER_STEPS = (
+    "celery_singleton_lock.worker.brokers.redis_restore:EarlyRestoreStep",
+    "celery_singleton_lock.worker.waiting.step:ParkingStep",
+    "celery_singleton_lock.worker.local_redelivery:LocalRedeliveryStep",
+    "celery_singleton_lock.worker.other_brokers:HandBackStep",
+    "celery_singleton_lock.worker.revoke_record:RevokeRecordStep",
+)
 
 
 def set_up_task(cls: Any, app: Any) -> None:
@@ -47,7 +57,7 @@ def set_up_task(cls: Any, app: Any) -> None:
     except ConfigurationError as error:
         cls._singleton_checked = error
         if are_errors_deferred() or isinstance(error, UnsupportedByAppError):
-            app.steps["worker"].add(StoreCheck)  # a worker still refuses to start
+            app.steps["worker"].add(_STORE_CHECK)  # a worker still refuses to start
             return
         raise
     if cls.name is None:  # app.register_task() will give only the instance a name: this one
@@ -72,20 +82,45 @@ def set_up_task(cls: Any, app: Any) -> None:
         logger.warning(line)
     throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
     cls.throws = (*(error for error in throws if error is not LockHeldError), LockHeldError)
-    app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))
-    app.steps["consumer"].update(
-        (EarlyRestoreStep, ParkingStep, LocalRedeliveryStep, HandBackStep, RevokeRecordStep)
-    )
+    app.steps["worker"].update(_WORKER_STEPS)
+    app.steps["consumer"].update(_CONSUMER_STEPS)
 
 
 def set_up_consumer(task: Any, app: Any, consumer: Any, make_strategy: Callable[[], Any]) -> Any:
     """Prepare a worker for the task. Returns Celery's strategy, which receives its messages."""
+    from .worker.remote_command import add_remote_command
+    from .worker.request_class import combined_request
+    from .worker.revokes import install_revoke_hooks
+    from .worker.waiting.step import parking_strategy
+
     # Not earlier: a request class that is named by a string may not be importable before.
     task.Request = combined_request(type(task))
     note_consumer(app, consumer)
     install_revoke_hooks()
     add_remote_command()
     return parking_strategy(consumer, make_strategy)
+
+
+# A worker needs these two receivers even if none of its tasks has our base class.
+
+
+@worker_ready.connect
+def _log_missing_bases(sender: Any, **_: Any) -> None:
+    for line in warn_of_missing_bases(sender.app):
+        logger.warning(line)
+
+
+@task_unknown.connect
+def _on_task_unknown(sender: Any, message: Any, **sent: Any) -> None:
+    """Free the reservation of a message that Celery drops: this worker does not know its task.
+
+    This happens while workers run two releases of the app.
+    """
+    if not isinstance(sent["id"], str):
+        return
+    for reserved in read_reserved_keys(message.headers):
+        locks = AppLocks.of(sender.app)
+        locks.background.run(partial(locks.cancel, reserved, sent["id"]))
 
 
 class NotABase:

@@ -12,7 +12,6 @@ from ..escaping import get_logger, short_repr
 from ..locking.keys import probe_key
 from ..locking.stores import store_from_url, tidied
 from ..locking.stores.base import LockStore, WrongSpellingError
-from ..locking.stores.memory import MemoryStore
 from ..options.limits import as_count
 from ..options.lock_options import own_setting
 from ..options.names import add_namespace, namespaced_errors, setting_name
@@ -89,6 +88,8 @@ def _for_eager_runs(app: Any) -> StoreAddress:
 
     An app that always runs eagerly needs that Redis for nothing else, so it may well be down.
     """
+    from ..locking.stores.memory import MemoryStore
+
     reason = None
     try:
         address = _from_celery(app)

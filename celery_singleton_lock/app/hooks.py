@@ -1,4 +1,4 @@
-"""How a feature takes part in the calls of all tasks of an app, and not only of its own."""
+"""How a feature takes part in the calls of all tasks of an app, and in a worker's main process."""
 
 from __future__ import annotations
 
@@ -39,6 +39,24 @@ class AppHooks:
     def discarding(self, message: Any) -> AbstractContextManager[None]:  # noqa: ARG002
         """A block in which a call from a backlog is ended."""
         return nullcontext()
+
+
+class ReceiveHooks:
+    """How a feature takes part in the worker's main process.
+
+    That process serves all tasks, so these must neither block nor raise. Call the store in
+    ``AppLocks.background``. Each hook gets a ``SingletonRequest``.
+    """
+
+    def on_receive(self, request: Any) -> None:
+        """A message of the task has arrived."""
+
+    def on_discard(self, request: Any) -> None:
+        """Its run will not start, because it was revoked or has expired."""
+
+    def is_superseded(self, request: Any) -> bool:  # noqa: ARG002
+        """Whether a call that is due will be skipped. Unlike the other hooks, this may block."""
+        return False
 
 
 def add_hooks(app: Any, hooks: AppHooks) -> None:

@@ -1,26 +1,40 @@
 """``celery -A proj singleton``: who holds a lock, why a run does not run, and what to do about it.
 
-Celery imports this with each of its commands, workers included: what a verb needs beyond click is
-imported when it runs.
+Celery imports this with each of its commands, workers included, so it imports no verb yet.
 """
 
 from __future__ import annotations
 
+from collections import UserDict
+from pkgutil import resolve_name
 from typing import Any
 
 import click
 
-from .discarding import discard, requeue
-from .doctor import doctor
-from .holder import holder
-from .limiting import limit
-from .listing import list_
-from .pausing import pause, resume
-from .release import release
-from .why import why
+#: Each verb → its module and its function.
+_VERBS = {
+    "discard": "discarding:discard",
+    "doctor": "doctor:doctor",
+    "holder": "holder:holder",
+    "limit": "limiting:limit",
+    "list": "listing:list_",
+    "pause": "pausing:pause",
+    "release": "release:release",
+    "requeue": "discarding:requeue",
+    "resume": "pausing:resume",
+    "why": "why:why",
+}
 
 
-@click.group()
+class _Verbs(UserDict[str, Any]):
+    """The commands of the group. One that is given by its name is imported when it is used."""
+
+    def __getitem__(self, name: str) -> Any:
+        verb = self.data[name]
+        return resolve_name(f"{__name__}.{verb}") if isinstance(verb, str) else verb
+
+
+@click.group(commands=_Verbs(_VERBS))
 def singleton(**_: Any) -> None:
     """Inspect and manage the locks of singleton tasks.
 
@@ -36,7 +50,3 @@ def singleton(**_: Any) -> None:
       69  Redis or the broker is unreachable
     """  # noqa: D301 - click wants that character
     # For `_`: before 5.7, Celery passes the options that the app has added to all its commands.
-
-
-for verb in (list_, why, holder, release, pause, resume, limit, discard, requeue, doctor):
-    singleton.add_command(verb)

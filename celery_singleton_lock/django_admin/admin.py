@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from functools import cache, wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from celery.app import app_or_default
@@ -26,7 +26,9 @@ from ..errors import ConfigurationError, StoreError
 from ..escaping import escape, shorten
 from ..options.names import add_namespace
 from .models import Lock
-from .reports import Entry, Reports, Row
+
+if TYPE_CHECKING:
+    from .reports import Entry, Reports, Row
 
 
 class _LockList(ChangeList):
@@ -185,6 +187,8 @@ class LockAdmin(admin.ModelAdmin):
             )
         if problem := _import_tasks_once(app):
             messages.warning(request, problem)
+        from .reports import Reports  # only now, because it needs the code of workers and commands
+
         return Reports(app, self.worker_timeout, _may_see_arguments(request))
 
     def _app(self) -> Any:

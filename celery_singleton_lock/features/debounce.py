@@ -15,10 +15,11 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
+from ..app.hooks import ReceiveHooks
 from ..app.locks import AppLocks
 from ..body.conflict import ConflictHandler
 from ..body.run import Run
@@ -36,8 +37,10 @@ from ..options.registry import Feature
 from ..options.signatures import first_name
 from ..publishing.reservations import Call, seconds_to_expiry
 from ..state import task_state
-from ..worker.request import ReceiveHooks, SingletonRequest
 from .rerun import Rerun, continue_on_arrival, key_in_main_process, send_callers_key
+
+if TYPE_CHECKING:
+    from ..worker.request import SingletonRequest
 
 logger = get_logger(__name__)
 

@@ -23,12 +23,13 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from celery.signals import task_postrun
 from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
+from ..app.hooks import ReceiveHooks
 from ..app.locks import AppLocks
 from ..body.abort import Abort
 from ..body.conflict import ConflictHandler, ConflictHooks
@@ -48,9 +49,11 @@ from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Requeue, Superseded
 from ..options.signatures import first_name
 from ..publishing.reservations import Call, seconds_until
-from ..worker.request import ReceiveHooks, SingletonRequest
 from .rerun import Rerun, continue_on_arrival, continue_run, key_in_main_process, send_callers_key
 from .workflow.members import all_members
+
+if TYPE_CHECKING:
+    from ..worker.request import SingletonRequest
 
 logger = get_logger(__name__)
 

@@ -18,6 +18,7 @@ from celery.exceptions import Retry, TaskRevokedError
 from celery.utils.collections import LimitedSet
 from celery.worker import state as worker_state
 
+from ..app.hooks import ReceiveHooks
 from ..app.locks import AppLocks
 from ..callers.results import RedeliverLocally, Requeued
 from ..errors import DeliveryLimitError, SingletonError
@@ -59,24 +60,6 @@ from .waiting.parking import get_parking
 MAX_SAME_MESSAGE_WAIT = 30.0
 #: Task ids of the runs that are redelivered because their child was killed.
 _crashed_task_ids = LimitedSet(maxlen=10_000)
-
-
-class ReceiveHooks:
-    """How a feature takes part in the worker's main process.
-
-    That process serves all tasks, so these must neither block nor raise. Call the store in
-    ``AppLocks.background``.
-    """
-
-    def on_receive(self, request: SingletonRequest) -> None:
-        """A message of the task has arrived."""
-
-    def on_discard(self, request: SingletonRequest) -> None:
-        """Its run will not start, because it was revoked or has expired."""
-
-    def is_superseded(self, request: SingletonRequest) -> bool:  # noqa: ARG002
-        """Whether a call that is due will be skipped. Unlike the other hooks, this may block."""
-        return False
 
 
 class SingletonRequest(ReportingRequest):

@@ -1,4 +1,4 @@
-"""Releases what is kept for a run as soon as it is revoked, or Celery drops its message.
+"""Releases what is kept for a run as soon as it is revoked.
 
 Celery itself ends a revoked run only when the run is due.
 """
@@ -9,13 +9,10 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
-from celery.signals import task_unknown
 from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
-from ..app.locks import AppLocks
 from ..messages.delivery import running_consumer
-from ..messages.headers import read_reserved_keys
 from ..state import consumer_state
 from .databases import reopen_dropped_connections
 from .received import all_received, received, show_running_to_celery
@@ -92,16 +89,3 @@ def _with_cleanup(
         return answer
 
     return command_with_hook
-
-
-@task_unknown.connect
-def _on_task_unknown(sender: Any, message: Any, **sent: Any) -> None:
-    """Free the reservation of a message that Celery drops: this worker does not know its task.
-
-    This happens while workers run two releases of the app.
-    """
-    if not isinstance(sent["id"], str):
-        return
-    for reserved in read_reserved_keys(message.headers):
-        locks = AppLocks.of(sender.app)
-        locks.background.run(partial(locks.cancel, reserved, sent["id"]))

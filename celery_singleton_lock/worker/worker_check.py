@@ -9,7 +9,6 @@ from typing import Any
 
 from celery import bootsteps
 from celery.exceptions import CeleryCommandException
-from celery.signals import worker_ready
 from celery.worker import state
 
 from ..app.commands import app_name
@@ -20,7 +19,6 @@ from ..escaping import get_logger
 from ..internals import keep_if_sent_to_child
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import is_enabled
-from ..options.lookalikes import warn_of_missing_bases
 from ..state import app_state
 from .pools import pool_name
 from .request import SingletonRequest
@@ -92,13 +90,6 @@ class StoreCheck(bootsteps.StartStopStep):
         shared_memory(worker.app).status.is_stopping = True
 
     terminate = stop
-
-
-@worker_ready.connect
-def _log_missing_bases(sender: Any, **_: Any) -> None:
-    """Not in :class:`StoreCheck`, which a worker lacks if no task at all has our base class."""
-    for line in warn_of_missing_bases(sender.app):
-        logger.warning(line)
 
 
 def _note_command_line(worker: Any) -> None:

@@ -39,3 +39,40 @@ def test_keys_are_the_same_in_another_process_with_another_hash_seed(hash_seed):
     )
 
     assert json.loads(answer.stdout) == golden_calls.on_record()
+
+
+WEB_PROCESS = """
+import django.conf
+from celery import Celery
+from celery_singleton_lock import SingletonTask, lock
+from celery_singleton_lock.prometheus import count_locks
+
+theirs = [f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")]
+ours = ["celery_singleton_lock", "celery_singleton_lock.django_admin"]
+django.conf.settings.configure(INSTALLED_APPS=theirs + ours)
+django.setup()
+count_locks()
+app = Celery(broker="memory://", changes={"singleton_store_url": "memory://"})
+def sync():
+    pass
+for options in {}, {"lock_debounce": 1}, {"lock_scope": "workflow"}, {"on_conflict": "interrupt"}:
+    task = app.task(base=SingletonTask, name=str(len(app.tasks)), lock_args=(), **options)
+    task(sync).delay()
+with lock(app, "stock"):
+    pass
+"""
+CELERY_COMMAND = """
+from celery.bin.celery import celery
+assert "singleton" in celery.commands
+celery(["--help"], standalone_mode=False)
+"""
+
+
+@pytest.mark.parametrize("program", [WEB_PROCESS, CELERY_COMMAND], ids=["web", "celery --help"])
+def test_other_processes_import_neither_the_workers_code_nor_the_verbs(program):
+    command = [sys.executable, "-c", f"{program}\nimport sys\nprint(*sys.modules)"]
+
+    modules = set(subprocess.check_output(command, text=True).split())
+
+    assert "celery_singleton_lock.task" in modules
+    assert not modules & {"celery_singleton_lock.worker", "celery_singleton_lock.cli.common"}

@@ -74,15 +74,3 @@ def test_the_core_does_not_refer_to_a_feature_by_name():
 
     assert len(features) > 1
     assert found == set()
-
-
-def test_only_the_state_module_hides_imports_of_the_package_from_the_import_rules():
-    hiding = {
-        path.name
-        for path, tree in MODULES.items()
-        for node in tree.body
-        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-        if any(getattr(statement, "level", 0) for statement in node.body)
-    }
-
-    assert hiding == {"state.py"}

@@ -221,7 +221,7 @@ def test_the_runnable_gauge_of_a_backlog_is_capped_by_its_limit_and_rate(
     watched, monkeypatch, task, limit, runnable
 ):
     key = Runs(watched).key(task)
-    monkeypatch.setattr(inspection, "waiting_in_backlogs", lambda _: {key: 100_000})
+    monkeypatch.setattr(inspection.Locks, "_in_backlogs", lambda _: {key: 100_000})
     if limit:
         locks(watched).set_limit(key, seconds=600, limit=limit)
 

@@ -7,9 +7,10 @@ makes it a step, and so does each message of a step. So nothing here has to unde
 - ``header``: that header. ``publishing`` sets it.
 - ``steps``: a step starts only while its workflow has the lock. ``members`` talks to the store.
 - ``ends``: ends that the store has not answered.
-- ``request``: the endings that only a worker's main process sees.
+- ``request``: the endings that only a worker's main process sees. ``first_run``: what that
+  process and a first run both need.
 - ``waiting``: steps that wait for long.
-- ``wrapping``: how plain tasks get all this.
+- ``wrapping``, ``receiving``: how plain tasks get all this.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import Any
 
 from celery import states
 from celery.result import allow_join_result
-from celery.signals import task_postrun, task_unknown, worker_process_init
+from celery.signals import task_postrun, task_unknown
 
 from ...app.hooks import AppHooks, LockKeys, add_hooks
 from ...app.locks import AppLocks
@@ -43,14 +44,12 @@ from ...options.names import declared_option
 from ...options.policies import Conflict
 from ...options.registry import Feature
 from ...options.signatures import first_name
-from ...worker.brokers.base import Backlog
+from .first_run import first_run_token, may_publish_later, new_workflow, placeholder
 from .header import choose_keys, read_step_header
 from .members import ENDS_EARLY, ENDS_LATE, Member, acting_as, all_members, set_current
 from .publishing import watch_publishes
-from .request import first_run_token, may_publish_later, new_workflow, placeholder
 from .steps import end_on_arrival, end_step, message_members
-from .waiting import Waits
-from .wrapping import WrappingStep, wrap, wrap_in_spawned_child
+from .wrapping import wrap
 
 
 class WorkflowScope(Feature, RunHooks, ConflictHooks):
@@ -97,11 +96,10 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
         if hasattr(task_class, "on_replace"):  # else the worker warns
             task_class.on_replace = _joining_if_eager(task_class.on_replace)
         add_hooks(app, _StepHooks(app))
-        app.steps["worker"].add(WrappingStep)
+        app.steps["worker"].add(f"{__name__}.receiving:WrappingStep")
         watch_publishes()
         task_postrun.connect(end_step)
         task_unknown.connect(_end_unknown_step)
-        worker_process_init.connect(wrap_in_spawned_child)
 
     def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
         if run.delivery.owner_token or run.key != run.named_key:
@@ -188,6 +186,9 @@ class _StepHooks(AppHooks):
         return choose_keys((member.workflow for member in members), key)
 
     def on_move(self, message: Any, queue: str, key: str, urgency: int) -> None:
+        from ...worker.brokers.base import Backlog  # only workers need these
+        from .waiting import Waits
+
         locks = AppLocks.of(self._app)
         if sent := read_step_header(message.headers, locks.address.key_prefix):
             locks.part(Waits).note(sent, Backlog(queue, key, urgency))

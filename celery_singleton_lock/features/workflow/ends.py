@@ -33,7 +33,6 @@ from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
 from ...signals import lock_released
 from ...state import app_state
-from ...worker.pools import has_child_processes
 from .header import is_text, parse_workflow
 
 logger = get_logger(__name__)
@@ -129,12 +128,10 @@ class UnsentEnds:
             )
 
 
-def collect_ends(worker: Any) -> None:
+def collect_ends(worker: Any, has_children: bool) -> None:
     """In the main process, before the pool forks: see to it that no end is lost with a process."""
     app = worker.app
-    stop_reading = (
-        _read_children(app) if hasattr(os, "fork") and has_child_processes(worker) else None
-    )
+    stop_reading = _read_children(app) if hasattr(os, "fork") and has_children else None
 
     def leave(sender: Any, **_: Any) -> None:
         if sender is worker:

@@ -5,7 +5,7 @@ That process publishes the errbacks after such an ending, so it has to end the s
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any
@@ -19,51 +19,16 @@ from ...escaping import task_id_str
 from ...internals import request_context
 from ...locking.stores.base import Claim, Mark
 from ...locking.stores.terms import PLAIN
-from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name, step_name
+from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name
 from ...messages.copies import redelivered_within
-from ...messages.headers import read_generation
-from ...options.lock_options import LockOptions, is_enabled
+from ...options.lock_options import is_enabled
 from ...worker.dead_child import is_process_gone, when_gone
 from ...worker.reporting import raised_error
 from ...worker.request import SingletonRequest
+from .first_run import first_run_token, may_publish_later, new_workflow, placeholder
 from .header import CHORD_UNLOCK, HEADER, Sent, choose_keys, read_step_header
 from .members import ENDS_EARLY, Member, acting_as
 from .waiting import Waits
-
-
-def new_workflow(
-    options: LockOptions, claim: Claim, task_id: str, headers: Mapping[str, Any]
-) -> Workflow:
-    """The workflow of a first run with these message headers, as known before it has its lock."""
-    return Workflow(
-        claim.key,
-        claim.owner_token,
-        options.task_name,
-        task_id,
-        fencing_token=0,
-        since_us=0,
-        ttl=options.lock_ttl,
-        patience=options.lock_reservation_ttl,
-        min_hold=options.lock_min_hold_from_start,
-        generation=read_generation(headers) if options.policy.interrupts else 0,
-        aborts=options.on_lease_lost == "abort",
-    )
-
-
-def first_run_token(owner_token: str) -> str:
-    """The owner token with the mark of a first run before its secret."""
-    limit, dot, secret = owner_token.rpartition(".")
-    return f"{limit}{dot}{OF_WORKFLOW}{secret}"
-
-
-def may_publish_later(task: Any, request: Any) -> bool:
-    """Whether the main process may publish errbacks or a retry after a run has ended."""
-    return bool(request.errbacks or request.chord or getattr(task, "retry_on_worker_lost", None))
-
-
-def placeholder(flow: Workflow, of: str) -> str:
-    """Names an execution that keeps the lock of a first run until then. ``of`` is who adds it."""
-    return execution_name(of, "", step_name("", flow.task_name, flow.task_id))
 
 
 class StepRequest(SingletonRequest):

@@ -6,58 +6,21 @@ only a request sees the endings in the main process. Without the header, the wra
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import wraps
 from typing import Any
 
-from celery import Task, bootsteps, current_app
-from celery.app.trace import build_tracer
 from celery.exceptions import Ignore
-from kombu.utils.imports import symbol_by_name
 
-from ...app.locks import AppLocks
 from ...body.started import defer_started, store_started
 from ...errors import LeaseLostError
-from ...escaping import get_logger
 from ...options.lock_options import is_enabled
-from ...state import task_state
-from ...worker.received import received
-from ...worker.request_class import combined_request
-from ...worker.waiting.parking import get_parking
-from ...worker.waiting.step import outage_strategy
-from .ends import MESSAGE_NAME, collect_ends, receive_ends
-from .header import HEADER
-from .publishing import watch_publishes_last
-from .request import StepRequest
-from .steps import end_on_arrival, start_step
-from .waiting import Waits
-
-logger = get_logger(__name__)
+from .steps import start_step
 
 _IS_WRAPPED = "_singleton_is_wrapped"
 
 
-class WrappingStep(bootsteps.StartStopStep):
-    """Prepares the tasks and the main process for steps, before the pool forks."""
-
-    def create(self, worker: Any) -> None:
-        """Celery's hook, after the worker has imported the tasks."""
-        _wrap_all(worker.app)
-        watch_publishes_last()
-        if is_enabled(worker.app):
-            collect_ends(worker)
-
-
-def wrap_in_spawned_child(sender: str | None = None, **_: Any) -> None:
-    """Celery's ``worker_process_init``. A child that was not forked has imported the tasks anew."""
-    app = current_app
-    if WrappingStep in app.steps["worker"] and _wrap_all(app):
-        for name, task in app.tasks.items():
-            task.__trace__ = build_tracer(name, task, app.loader, hostname=sender, app=task.app)
-
-
-def _wrap_all(app: Any) -> bool:
+def wrap_all(app: Any) -> bool:
     """Wrap the tasks of the app. Returns whether any was not wrapped yet."""
     classes = {type(task) for task in app.tasks.values() if _IS_WRAPPED not in vars(type(task))}
     for task_class in classes:
@@ -117,94 +80,8 @@ def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Cal
 
         if type(task) is not task_class or not is_enabled(app):
             return make()  # the wrapper of its own class has called this one
-        if not hasattr(task_class, "_singleton_options"):
-            return _unless_batched(task, consumer, _by_header(task, consumer, make), make)
-        task_class.Request = _with_steps(combined_request(task_class))
-        if (options := task._singleton_options) and options.is_workflow:
-            AppLocks.of(app).part(Waits).start(options.lock_reservation_ttl)
-            consumer.strategies[MESSAGE_NAME] = partial(receive_ends, app)
-            if _wrap_all(app):  # tests add tasks to a worker that runs already
-                consumer.update_strategies()
-        return _unless_batched(
-            task, consumer, make(), partial(Task.start_strategy, task, app, consumer)
-        )
+        from .receiving import step_strategy  # only workers need it
+
+        return step_strategy(task, app, consumer, make)
 
     return start
-
-
-def _by_header(task: Any, consumer: Any, make: Callable[[], Any]) -> Callable[..., Any]:
-    """A strategy for a plain task, under which only steps get our request."""
-    for_others, own = make(), vars(task).get("Request")
-    task.Request = _with_steps(symbol_by_name(task.Request))  # type: ignore[no-untyped-call]
-    try:
-        for_steps = outage_strategy(consumer, make)
-    finally:
-        del task.Request
-        vars(task).update({"Request": own} if own else {})
-
-    def receive(message: Any, *args: Any, **kwargs: Any) -> Any:
-        if not message.headers or message.headers.get(HEADER) is None:
-            return for_others(message, *args, **kwargs)
-        if parking := get_parking(consumer):
-            parking.broker.on_message(message)
-        return for_steps(message, *args, **kwargs)
-
-    return receive
-
-
-def _unless_batched(
-    task: Any, consumer: Any, strategy: Callable[..., Any], make_another: Callable[[], Any]
-) -> Callable[..., Any]:
-    """End a step on arrival if the task's own strategy runs it, as that of celery-batches does.
-
-    Celery then calls no hook that could end it. But most strategies still use Celery's pool.
-    """
-    _, uses_pool = _watching_handler(consumer, make_another)
-    if uses_pool:
-        return strategy
-
-    def receive(message: Any, *args: Any, **kwargs: Any) -> Any:
-        nonlocal uses_pool
-        result, has_used_it = _watching_handler(
-            consumer, partial(strategy, message, *args, **kwargs)
-        )
-        uses_pool |= has_used_it
-        if not uses_pool and message.headers and message.headers.get(HEADER):
-            if request := received(message.headers.get("id")):
-                request.stop_waiting()
-            end_on_arrival(task.app, message)
-            if "strategy" not in task_state(task).warned:
-                task_state(task).warned.add("strategy")
-                logger.warning(
-                    "Task %s cannot be a step of a workflow, because its own Strategy runs its "
-                    "calls, as in celery-batches. The workflow may release its lock before they "
-                    "run. If that is fine, send them inside `with outside_workflow():`",
-                    task.name,
-                )
-        return result
-
-    return receive
-
-
-def _watching_handler(consumer: Any, action: Callable[[], Any]) -> tuple[Any, bool]:
-    """What ``action`` returns, and whether it has called or kept the way to Celery's pool."""
-    to_pool, was_called = consumer.on_task_request, False
-
-    def handle(request: Any) -> Any:
-        nonlocal was_called
-        was_called = True
-        return to_pool(request)
-
-    consumer.on_task_request, handler = handle, weakref.ref(handle)
-    del handle
-    try:
-        result = action()
-    finally:
-        consumer.on_task_request = to_pool
-    return result, was_called or handler() is not None
-
-
-def _with_steps(request_class: type) -> type:
-    if issubclass(request_class, StepRequest):
-        return request_class
-    return type(f"StepRequest+{request_class.__name__}", (StepRequest, request_class), {})

@@ -9,6 +9,7 @@ from celery import Celery
 from celery.app.trace import build_tracer
 
 from celery_singleton_lock import ConfigurationError, DuplicateTaskError, SingletonTask
+from celery_singleton_lock.app.hooks import ReceiveHooks
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body.conflict import ConflictHooks
 from celery_singleton_lock.body.start import RunHooks
@@ -20,7 +21,6 @@ from celery_singleton_lock.options.policies import POLICIES, Policy, Skip
 from celery_singleton_lock.options.registry import Feature, register
 from celery_singleton_lock.publishing.reservations import PublishHooks
 from celery_singleton_lock.testing import store_away
-from celery_singleton_lock.worker.request import ReceiveHooks
 from messages import Hands
 
 

@@ -10,7 +10,7 @@ from celery import Celery, Task
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.options.names import ATTRIBUTES
-from celery_singleton_lock.worker.worker_check import _log_missing_bases
+from celery_singleton_lock.task_setup import _log_missing_bases
 
 CHOICES = {"on_conflict": "wait", "lock_scope": "one_in_total", "lock_order": "priority"}
 
