@@ -143,7 +143,7 @@ class BrokerWait(bootsteps.StartStopStep):
                 time.sleep(RETRY_IF_DOWN)
                 state.maybe_shutdown()
         except SingletonError as error:
-            logger.critical("celery-singleton-lock: %s", error)
+            logger.error("celery-singleton-lock: %s. The worker exits", error)
             raise WorkerShutdown(1) from error
 
     def _check_when_connected(self, worker: Any) -> bool:

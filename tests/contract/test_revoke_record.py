@@ -129,6 +129,21 @@ def test_without_backlogs_the_record_takes_about_2_mb(private_server, length):
         assert 1e6 < client.memory_usage(key, samples=0) < 2.5e6
 
 
+def test_without_backlogs_the_record_of_0_3_0_is_read_and_stays_whole(private_server, stopped):
+    url = patient(private_server.url())
+    app = Celery(set_as_current=False, changes={"singleton_store_url": url})
+    record = RevokeRecord(SimpleNamespace(app=app, timer=Mock()), has_backlogs=False)
+    old = {f"call {number}": int(stopped[1]() * 1e6) + number for number in range(16_000)}
+    with private_server.client() as client:
+        client.zadd("singleton:{0}:revoked", old)
+
+        revoke(record, "a new one")
+
+        assert client.zcard("singleton:{0}:revoked") == len(old)
+    assert record.covers(call("call 0"))
+    AppLocks.of(app).store.close()
+
+
 @pytest.mark.parametrize(
     ("error", "is_ready"),
     [(StoreError("did not answer"), False), (StoreError("NOPERM", is_refused=True), True)],
