@@ -142,7 +142,7 @@ TABLE: dict[str, list[Row]] = {
         Row("billiard.pool:ApplyResult", "_write_to discard", "a shutdown may repeat a task"),
         Row("billiard.pool:Pool", "index", "the files of Prometheus metrics may pile up"),
     ],
-    "spawn": [Row(POOL, "options"), Row("billiard.heap:Arena", "buffer")],
+    "spawn": [Row(POOL, "options"), Row("billiard.heap", "Arena")],
     "solo": [Row(REQUEST, "send_event")],
     # By the broker's driver_type.
     "redis": [

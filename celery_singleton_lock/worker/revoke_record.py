@@ -29,7 +29,7 @@ from ..locking.stores.terms import arrival_of
 from ..options.lock_options import is_enabled
 from ..state import consumer_state
 from .store_check import is_outage
-from .waiting.step import ParkingStep
+from .waiting.overflow import has_waiting_tasks
 
 #: Seconds for which a revoke is remembered, and how many are at most. That many take about 25 MB
 #: in Redis, and 40 MB in each worker.
@@ -192,8 +192,8 @@ class RevokeRecord:
 class RevokeRecordStep(bootsteps.StartStopStep):
     """Gives Celery's consumer a :class:`RevokeRecord`, unless the lock store is a user's own."""
 
-    # After Control, so that each revoke is either in the record already, or comes as a command.
-    requires = ("celery.worker.consumer.control:Control", ParkingStep)
+    # So that each revoke is either in the record already, or comes as a command.
+    requires = ("celery.worker.consumer.control:Control",)
 
     def include_if(self, consumer: Any) -> bool:
         """Leave this step out if ``singleton_enabled`` is False."""
@@ -203,7 +203,7 @@ class RevokeRecordStep(bootsteps.StartStopStep):
         """Read the record at each connection, before the first message comes."""
         state = consumer_state(consumer)
         if isinstance(AppLocks.of(consumer.app).store, RunsOperations):
-            has_backlogs = bool(state.parking and state.parking.has_backlogs)
+            has_backlogs = has_waiting_tasks(consumer.app)
             state.revoke_record = state.revoke_record or RevokeRecord(consumer, has_backlogs)
             state.revoke_record.on_connection()
 

@@ -32,7 +32,7 @@ from celery_singleton_lock.escaping import shorten
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.locking.stores.limits import rate_limit
 from celery_singleton_lock.locking.stores.terms import Rate
-from celery_singleton_lock.worker.monitoring import Monitoring
+from celery_singleton_lock.worker.monitoring import _Sender
 from limited_tasks import Runs
 
 PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "monitoring.md").read_text("utf-8")
@@ -243,7 +243,7 @@ def test_the_refusal_event_names_the_rate():
     step, holder = Mock(), rate_limit(Rate(5, 1.0), 0.5, 1.0)
     event = LockEvent("quota", "id", "key", outcome="skip", holder=holder)
 
-    Monitoring._on_refused(step, SimpleNamespace(lock_limit=math.inf), event)
+    _Sender._on_refused(step, SimpleNamespace(lock_limit=math.inf), event)
 
     fields = {"outcome": "skip", "holder": None, "limit": None, "rate": "5 per 1 s"}
     assert step._send.call_args.kwargs == fields

@@ -12,7 +12,7 @@ import math
 import time
 from collections import defaultdict
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from multiprocessing.pool import ThreadPool
 from typing import Any, NamedTuple
 from uuid import uuid4
@@ -192,13 +192,17 @@ class Scenario:
             if "join" in self.pair:
                 soon(lambda: was("refused", self.urgent), "it has joined")
             else:
-                line = partial(self.fleet.locks.line, self.key)
-                soon(lambda: self.urgent in [w.task_id for w in line()[:1]], "it is first in line")
+                soon(self.is_urgent_call_first, "it is first in line")
         if "headers" in self.pair:  # it ends although the lock of the others is held, or paused
             self.stranger = self.call(self.tasks[0], False, headers={"tenant": STRANGER})
             soon(lambda: self.has_ended(self.stranger.id), "another tenant's call has ended")
         if "async lock" in self.pair:
             asyncio.run(self.wait_in_vain())
+
+    def is_urgent_call_first(self):
+        """Not while it is on its way through the queue, because then others may overtake it."""
+        first = self.fleet.locks.line(self.key)[:1]
+        return [(waiter.task_id, waiter.state) for waiter in first] == [(self.urgent, "parked")]
 
     async def wait_in_vain(self):
         """A coroutine joins the line, and is cancelled."""

@@ -115,7 +115,6 @@ class Parking:
             consumer, self._wakeups.call, fetched, lambda b: self.overflow.give_back(b)
         )
         self.broker = self._mover.broker
-        self.has_backlogs = self._mover.has_backlogs
         self.overflow: Overflow = Overflow(consumer, locks, self._decide, self._mover, most)
 
     def attach_to_loop(self, hub: Any) -> None:

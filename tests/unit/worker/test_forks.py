@@ -16,7 +16,7 @@ from celery_singleton_lock import forks, lock_released
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.worker.dead_child import release_lock
-from celery_singleton_lock.worker.monitoring import Monitoring
+from celery_singleton_lock.worker.monitoring import _Sender
 from hearing import hearing
 
 
@@ -30,7 +30,7 @@ def release(request):
 
 
 def notify_monitors(request):
-    monitoring = Monitoring.__new__(Monitoring)
+    monitoring = _Sender.__new__(_Sender)
     monitoring._app, monitoring._worker_name = request.app, "celery@here"
     monitoring._send_now("singleton-refused", {"uuid": request.id})
 
