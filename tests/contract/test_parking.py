@@ -194,7 +194,7 @@ def arrives(worker, run):
 def at_the_cap(new_fleet):
     """A worker with two slots that has parked as many runs as it may: 1, 2 and 3."""
     worker = park_behind_one_that_runs(new_fleet(2), 3)
-    worker.parking.overflow.most, worker.parking._locks.shared.status.clock_ahead = 3, 0.0
+    worker.parking.overflow.most, worker.parking._locks.clock_ahead = 3, 0.0
     return worker
 
 
