@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -15,7 +17,7 @@ from .app.context import current_execution
 from .app.events import log_fields
 from .app.hooks import LockKeys, lock_keys
 from .app.locks import AppLocks, Hold
-from .app.manual_wait import AsyncWait, ManualWait, find_locks
+from .app.manual_wait import AsyncCalls, AsyncWait, ManualWait, find_locks
 from .errors import ConfigurationError, Holder, LockHeldError, StoreError
 from .escaping import get_logger, shorten
 from .locking.inner_lease import InnerLease
@@ -44,6 +46,7 @@ class _ManualLease(LeaseView):
     def __init__(self, lock: Lock, locks: AppLocks, lease: StoreLease, waited: float) -> None:
         """Start to renew the lock, and send ``lock_acquired`` with the seconds waited."""
         self._lease = lease
+        self._locks = locks
         # For signals: the sender, the options, and an empty task id, because this is no run.
         origin = lock.app, lock._options, ""
         self._hold = Hold(locks, lease, self, origin, "hand", lambda: _report_loss(lease))
@@ -60,6 +63,14 @@ class _ManualLease(LeaseView):
             StoreError: The store did not answer. The lock expires.
         """
         return self._hold.lease.pid == os.getpid() and self._hold.end()
+
+    def _start_release(self) -> Future[bool]:
+        if self._hold.lease.pid != os.getpid():
+            return super()._start_release()  # a forked child lacks the threads of its parent
+        # Its holder may move on before a thread is free, and must not re-enter this lease then.
+        self._locks.forget(self._hold)
+        server = self._locks.store.server_of(self._hold.lease.key)
+        return self._locks.part(AsyncCalls).releasing.submit(self.release, server)
 
 
 class Lock:
@@ -233,15 +244,20 @@ class Lock:
         """Release the lock. If the store does not answer, that is logged, and the lock expires."""
         lease = self._pop_lease()
         try:
-            self._release_logged(lease)
+            self._release_logged(lease.release)
         except BaseException:
             # Ctrl-C or a soft time limit may have interrupted the first try before the release.
-            self._release_logged(lease)
+            self._release_logged(lease.release)
             raise
 
     async def __aexit__(self, *_: object) -> None:
         """Do the same without blocking the event loop, even if the caller is cancelled."""
-        await to_the_end(partial(self._release_logged, self._pop_lease()))
+        lease = self._pop_lease()
+        if isinstance(lease, _ManualLease):  # the others have nothing to release
+            release = lease._start_release()
+            release.add_done_callback(lambda done: self._release_logged(done.result))
+            with suppress(StoreError):
+                await to_the_end(release)
 
     def _pop_lease(self) -> Lease:
         """Remove the ``with`` block that ends from the open ones, and return its lease.
@@ -258,10 +274,10 @@ class Lock:
             self._entered.remove(last)
         return last[1]
 
-    def _release_logged(self, lease: Lease) -> None:
-        """Release the lease. If the store does not answer, log that and do not raise."""
+    def _release_logged(self, release: Callable[[], bool]) -> None:
+        """Call ``release``. If the store does not answer, log that and do not raise."""
         try:
-            lease.release()
+            release()
         except StoreError as reason:
             fields = log_fields(
                 "", "", self.key

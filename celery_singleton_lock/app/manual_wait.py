@@ -7,15 +7,15 @@ import os
 import time
 import warnings
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import islice
 from typing import Any, TypeVar
 
 from ..errors import Holder, StoreError
-from ..locking.store_lease import StoreLease
+from ..locking.store_lease import HEARTBEAT_INTERVAL, StoreLease
 from ..locking.stores.base import Place
-from ..locking.threads import in_thread, start_thread, to_the_end
+from ..locking.threads import Threads, to_the_end
 from ..mutexes import new_mutex
 from ..options.lock_options import LockOptions, longest_wait
 from ..signals import lock_refused
@@ -25,15 +25,15 @@ from .hooks import LockKeys
 from .locks import AppLocks
 from .orphans import KeptLock, release_if_orphaned
 
-#: How many coroutines of one event loop stand in a lock's line. Each of them has a thread and a
-#: connection to the store, so further ones wait in the loop until there is room.
+#: How many coroutines of a process wait in a thread, which the store wakes. Each of these needs a
+#: connection too. Of the further ones, the first for each lock polls, and the rest wait behind it.
 MOST_IN_LINE = 50
-
-#: The coroutines of one loop that want a lock, in order. Each has a future that lets it ask the
-#: store, and whether it has done so.
-_Turns = dict["asyncio.Future[None]", bool]
-
-_END_OF_LINE = Place()
+#: How many threads a process has for each kind of short call: see :class:`AsyncCalls`.
+MOST_CALLS = 8
+#: Seconds between two polls of one coroutine: at first, and after a while.
+_FIRST_PAUSE, _LATER_PAUSE = 0.01, 0.25
+#: The later pauses grow if a process would otherwise poll more often than this in a second.
+_POLLS_PER_SECOND = 500
 
 T = TypeVar("T")
 
@@ -50,6 +50,7 @@ class ManualWait:
     lease: StoreLease | None = None
     holder: Holder | None = None
     waited = 0.0
+    _place = Place()
 
     def __init__(
         self,
@@ -85,17 +86,19 @@ class ManualWait:
             with suppress(StoreError):  # both expire
                 self._locks.release_lease(self.lease)
 
-    def _ask(self) -> float:
+    def _ask(self, due_in: float | None = None) -> float:
         """Ask for the lock. Returns the seconds left to wait in line; 0.0 if the wait is over."""
         lease = self.lease
+        place = self._place._replace(due_in=due_in)
         if lease:
-            answer = lease.wait(0.0)
+            answer = lease.acquire(place)
         else:
             lease = self.lease = self._new_lease()
-            answer = lease.acquire(_END_OF_LINE if self._seconds > 0 else None)
+            answer = lease.acquire(place if self._seconds > 0 else None)
             if not answer.is_acquired and self._seconds > 0:
                 self._emit_refusal("wait", answer.holder)
                 self._seconds = min(self._seconds, longest_wait(self._app))
+        self._place = answer.place or Place()
         if self.holder or not answer.is_acquired:
             self.waited = time.monotonic() - self._began_at
         self.holder = None if answer.is_acquired else answer.holder
@@ -103,7 +106,7 @@ class ManualWait:
             return 0.0
         kept = KeptLock(lease.key, answer.holder, answer.kept_since, answer.is_stored)
         if kept.since and release_if_orphaned(self._locks, self._app.Task(), self._options, kept):
-            return self._ask()  # it was kept for a run that has ended
+            return self._ask(due_in)  # it was kept for a run that has ended
         if self.waited < self._seconds:
             self._locks.prepare_to_hold()
             return self._seconds - self.waited
@@ -123,62 +126,97 @@ class AsyncWait(ManualWait):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self._mutex, self._has_given_up = new_mutex(), False
+        self._calls = self._locks.part(AsyncCalls)
 
     async def outcome(self, finish: Callable[[ManualWait], T]) -> T:
         """Wait, and return what ``finish`` makes of that. After any error, nothing is left."""
         try:
-            with self._among_coroutines() as (turn, note_asked):
+            with self._among_coroutines() as (turn, pass_turn):
                 if not turn.done() and self._seconds > 0:
                     await asyncio.wait([turn], timeout=min(self._seconds, longest_wait(self._app)))
-                await in_thread(partial(self.block, note_asked))
+                await self._wait(pass_turn)
                 # If the loop has stood still since the store said yes, the lock may have expired.
                 while self.lease and not (self.holder or self.lease.is_held):
-                    await in_thread(self.block)
+                    await self._wait(pass_turn)
             return finish(self)
         except GeneratorExit:  # its loop is gone
-            start_thread(self.give_up)
+            self._start_to_give_up()
             raise
         except BaseException:
-            await to_the_end(self.give_up)
+            with suppress(StoreError):  # its lock and its place in line expire
+                await to_the_end(self._start_to_give_up())
             raise
 
-    def _ask(self) -> float:
-        with self._mutex:
-            return 0.0 if self._has_given_up else super()._ask()
+    async def _wait(self, pass_turn: Callable[[], None]) -> None:
+        """Wait in a thread as soon as one is free, and poll until then.
 
-    def give_up(self) -> None:
-        """Do so once the store has answered the last question, and let no other follow."""
+        It must not simply wait for a thread, because all of them may be waiting for a lock that
+        this coroutine holds.
+        """
+        block = partial(self.block, pass_turn)
+        polls_since = time.monotonic()
+        while not (blocking := self._calls.waiting.submit_if_free(block)):
+            longest_pause = max(_LATER_PAUSE, len(self._calls.turns) / _POLLS_PER_SECOND)
+            pause = min(_FIRST_PAUSE + (time.monotonic() - polls_since) / 2, longest_pause)
+            # In a long pause it would miss a hand-over, so it waits as a requeued run does.
+            due_in = pause if pause > HEARTBEAT_INTERVAL else None
+            # A line that moves must not queue behind the polls for locks that stay held.
+            threads = self._calls.asking if pause < _LATER_PAUSE else self._calls.polling
+            left = await asyncio.wrap_future(self._submit(threads, partial(self._ask, due_in)))
+            if not left:
+                return
+            await asyncio.sleep(min(pause, left))
+        await asyncio.wrap_future(blocking)
+
+    def _submit(self, threads: Threads, function: Callable[[], T]) -> Future[T]:
+        return threads.submit(function, self._locks.store.server_of(self._keys.taken))
+
+    def _ask(self, due_in: float | None = None) -> float:
         with self._mutex:
-            self._has_given_up = True
-            super().give_up()
+            return 0.0 if self._has_given_up else super()._ask(due_in)
+
+    def _start_to_give_up(self) -> Future[None]:
+        """Give up once the store has answered the last question, and let no other follow."""
+
+        def release() -> None:
+            with self._mutex:
+                if self.lease:
+                    self._locks.release_lease(self.lease)
+
+        self._has_given_up = True
+        return self._submit(self._calls.asking, release)
 
     @contextmanager
     def _among_coroutines(self) -> Iterator[tuple[asyncio.Future[None], Callable[[], None]]]:
-        """Yields a future for this one's turn to ask the store, and what its thread calls then.
+        """Yields a future for this one's turn to ask the store, and how its thread passes that on.
 
         Coroutines ask one after the other, or their threads would join the line in any order.
         """
-        loop, by_lock = asyncio.get_running_loop(), self._locks.part(_TurnsByLock).turns
-        turn, turns = loop.create_future(), by_lock.setdefault((loop, self._keys.taken), {})
+        loop = asyncio.get_running_loop()
+        turn = loop.create_future()
+        turns = self._calls.turns.setdefault((loop, self._keys.taken), {})
 
-        def note_asked() -> None:
-            if turn in turns:
-                turns[turn] = True
-                _give_turn(turns)
+        def give_turn() -> None:
+            first = next(iter(turns.values()), None)
+            if first is None:
+                del self._calls.turns[loop, self._keys.taken]
+            elif not first.done():
+                first.set_result(None)
 
-        def note_from_thread() -> None:
+        def pass_turn() -> None:
+            if turns.pop(self, None):
+                give_turn()
+
+        def pass_from_thread() -> None:
             with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(note_asked)
+                loop.call_soon_threadsafe(pass_turn)
 
-        turns[turn] = False
-        _give_turn(turns)
+        turns[self] = turn
+        give_turn()
         try:
-            yield turn, note_from_thread
+            yield turn, pass_from_thread
         finally:
-            del turns[turn]
-            _give_turn(turns)
-            if not turns:
-                del by_lock[loop, self._keys.taken]
+            pass_turn()
 
 
 async def find_locks(app: Any) -> AppLocks:
@@ -187,19 +225,23 @@ async def find_locks(app: Any) -> AppLocks:
     if not state.address:
         search = state.searches.get(os.getpid())
         if search is None or search.done():  # it has failed
-            search = state.searches[os.getpid()] = start_thread(partial(AppLocks.of, app))
+            search = Threads(daemon=True).submit(partial(AppLocks.of, app))
+            state.searches[os.getpid()] = search
         await asyncio.wrap_future(search)
     return AppLocks.of(app)
 
 
-class _TurnsByLock:
-    """The coroutines of this process that want a lock, by their loop and its key."""
+class AsyncCalls:
+    """What the coroutines of one app and process share, whichever loop they are on.
+
+    Each kind of call has its own threads, so that neither a release nor the first question for a
+    free lock queues behind those who wait.
+    """
 
     def __init__(self, _: AppLocks) -> None:
-        self.turns: dict[tuple[object, str], _Turns] = {}
-
-
-def _give_turn(turns: _Turns) -> None:
-    turn = next((turn for turn in islice(turns, MOST_IN_LINE) if not turns[turn]), None)
-    if turn and not turn.done():
-        turn.set_result(None)
+        self.waiting = Threads(MOST_IN_LINE, daemon=True)
+        self.polling = Threads(MOST_CALLS)
+        self.asking = Threads(MOST_CALLS)
+        self.releasing = Threads(MOST_CALLS)
+        #: Loop and lock key → those who do not wait in a thread yet, in order, with their turns.
+        self.turns: dict[tuple[object, str], dict[AsyncWait, asyncio.Future[None]]] = {}

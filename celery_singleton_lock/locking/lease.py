@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from concurrent.futures import Future
 
 from ..errors import LeaseLostError
-from .threads import to_the_end
+from .threads import Threads, to_the_end
 
 
 class Lease(ABC):
@@ -55,7 +56,10 @@ class Lease(ABC):
 
     async def release_async(self) -> bool:
         """:meth:`release` for async code. It releases the lock even if the caller is cancelled."""
-        return await to_the_end(self.release)
+        return await to_the_end(self._start_release())
+
+    def _start_release(self) -> Future[bool]:
+        return Threads().submit(self.release)
 
 
 class NullLease(Lease):

@@ -1,49 +1,108 @@
 """How a coroutine calls the store, which blocks.
 
-Each call has a thread of its own. In the loop's executor, waiting calls could take all threads, and
-the release that they wait for would never get one.
+In the loop's executor, waiting calls could take all threads, and the release that they wait for
+would never get one. A ``ThreadPoolExecutor`` of our own would keep its threads for ever, and refuse
+a release once the main thread has ended.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
-from typing import TypeVar
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from ..errors import StoreError
+from ..mutexes import new_mutex
 
 T = TypeVar("T")
 
 
-def start_thread(function: Callable[[], T], daemon: bool = True) -> Future[T]:
-    """Call a function in a new thread, with this context. Nothing can cancel that."""
-    future: Future[T] = Future()
-    future.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            future.set_result(function())
-        except BaseException as error:  # noqa: BLE001 -- whoever awaits it gets it
-            future.set_exception(error)
-
-    run_here = copy_context().run
-    threading.Thread(target=run_here, args=(run,), name="singleton-async", daemon=daemon).start()
-    return future
+class _Call(NamedTuple):
+    function: Callable[[], Any]
+    server: str
+    future: Future[Any]
 
 
-async def in_thread(function: Callable[[], T]) -> T:
-    """Call a function in a new thread. If the caller is cancelled, the thread ends without it."""
-    return await asyncio.wrap_future(start_thread(function))
+class Threads:
+    """Makes calls in order, in at most so many threads. A thread ends when no call is left."""
+
+    def __init__(self, most: int = 1, daemon: bool = False) -> None:
+        self._most = most
+        self._daemon = daemon
+        self._mutex = new_mutex()
+        self._threads: set[threading.Thread] = set()
+        self._calls: deque[_Call] = deque()
+        #: Calls whose callers have got an error already: see :meth:`_postpone`.
+        self._postponed: deque[_Call] = deque()
+
+    def submit(self, function: Callable[[], T], server: str = "") -> Future[T]:
+        """Call a function that asks ``server``, with this context. Nothing can cancel that."""
+        call = _Call(partial(copy_context().run, function), server, Future())
+        call.future.set_running_or_notify_cancel()
+        with self._mutex:
+            if len(self._threads) < self._most:
+                thread = threading.Thread(
+                    target=self._run, args=(call,), name="singleton-async", daemon=self._daemon
+                )
+                thread.start()
+                self._threads.add(thread)  # only now, because start() may raise
+            else:
+                self._calls.append(call)
+        return call.future
+
+    def submit_if_free(self, function: Callable[[], T]) -> Future[T] | None:
+        """Call a function only if it need not wait for a thread."""
+        with self._mutex:
+            return self.submit(function) if len(self._threads) < self._most else None
+
+    def _run(self, call: _Call | None) -> None:
+        while call:
+            try:
+                call.future.set_result(call.function())
+            except BaseException as error:  # noqa: BLE001 -- whoever awaits it gets it
+                if isinstance(error, StoreError) and not error.is_refused:
+                    self._postpone(call.server, error)
+                call.future.set_exception(error)
+            call = self._next_call()
+
+    def _next_call(self) -> _Call | None:
+        with self._mutex:
+            if calls := self._calls or self._postponed:
+                return calls.popleft()
+            self._threads.discard(threading.current_thread())
+            return None
+
+    def _postpone(self, server: str, error: StoreError) -> None:
+        """Pass an error on to all who are waiting to ask the server that has not answered.
+
+        Otherwise the last of them would sit through the timeouts of all the others. Their calls are
+        still made, so that a release gets through if the server comes back.
+        """
+        with self._mutex:
+            calls = self._calls
+            self._calls = deque()
+            self._calls.extend(call for call in calls if call.server != server)
+            failed = tuple(call for call in calls if call.server == server)
+            self._postponed.extend(call._replace(future=Future()) for call in failed)
+            if not threading.main_thread().is_alive():
+                self._postponed.clear()  # they would keep the process from ending
+        for call in failed:
+            own_error = StoreError(str(error))  # a shared one would collect all their tracebacks
+            own_error.__cause__ = error.__cause__
+            call.future.set_exception(own_error)
 
 
-async def to_the_end(function: Callable[[], T]) -> T:
-    """Like :func:`in_thread`, but a cancelled caller first waits until the function has ended.
+async def to_the_end(future: Future[T]) -> T:
+    """Await a call in a thread. A cancelled caller first waits until the call has ended.
 
     It does so only once, because anyio cancels a task again in each round of the loop.
     """
-    future = start_thread(function, daemon=False)  # the process waits for it, too
     try:
         return await asyncio.wrap_future(future)
     except asyncio.CancelledError:

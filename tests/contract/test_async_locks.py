@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import socket
 import subprocess
 import sys
@@ -46,7 +47,7 @@ def anvils(app, store):
     """A lock of which nothing may be left."""
     yield (anvils := lock(app, "inventory", "anvil", wait_timeout=DEADLINE))
     assert (store.holder(anvils.key), store.lines([anvils.key])) == (None, [[]])
-    assert not AppLocks.of(app).part(manual_wait._TurnsByLock).turns
+    assert not AppLocks.of(app).part(manual_wait.AsyncCalls).turns
 
 
 async def until(condition):
@@ -73,14 +74,167 @@ def test_coroutines_take_turns_in_order_and_need_no_thread_of_the_executor(
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
         lease = await anvils.acquire_async()
         visits = asyncio.gather(*map(visit, range(30)))
-        await until(lambda: store.status(anvils.key).waiting == 5)
+        await until(lambda: store.status(anvils.key).waiting == 6)  # one of them polls
         assert await lease.release_async()
         await visits
 
     asyncio.run(main())
 
     assert events == sorted([*range(30)] * 2)
-    assert max(lengths) <= 5
+    assert max(lengths) <= 6
+
+
+@pytest.fixture
+def few_threads(monkeypatch):
+    """Two threads to wait in, and one for each kind of short call."""
+    monkeypatch.setattr(manual_wait, "MOST_IN_LINE", 2)
+    monkeypatch.setattr(manual_wait, "MOST_CALLS", 1)
+
+
+@pytest.mark.usefixtures("few_threads")
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["served", "cancelled"])
+def test_many_locks_on_several_loops_share_a_few_threads(app, store, monkeypatch, is_cancelled):
+    calls, counts = [], []
+
+    def counted(method):
+        def call(*args):
+            calls.append(method)
+            counts.append(len(calls))
+            time.sleep(0.001)
+            answer = method(*args)
+            calls.pop()
+            return answer
+
+        return call
+
+    async def visit(shelf):
+        async with shelf:
+            pass
+
+    async def main(row):
+        shelves = [lock(app, "shelf", row, number, wait_timeout=DEADLINE) for number in range(10)]
+        keys = [shelf.key for shelf in shelves]
+        leases = await asyncio.gather(*(shelf.acquire_async() for shelf in shelves))
+        visits = [asyncio.create_task(visit(shelf)) for shelf in shelves]
+        await until(lambda: all(store.lines(keys)))
+        for task in visits if is_cancelled else ():
+            task.cancel()
+        assert all(await asyncio.gather(*(lease.release_async() for lease in leases)))
+        await asyncio.wait(visits)
+        assert is_cancelled or not any(task.exception() for task in visits)
+        assert not any(store.lines(keys) + store.seats(keys))
+
+    for name in ("acquire", "await_turn", "release"):
+        monkeypatch.setattr(store, name, counted(getattr(store, name)))
+    with ThreadPoolExecutor(3) as loops:
+        list(loops.map(asyncio.run, map(main, range(3))))
+
+    assert max(counts) <= 5
+
+
+@pytest.mark.usefixtures("few_threads")
+@pytest.mark.parametrize("heartbeat", [DEADLINE, 0], ids=["short pauses", "long pauses"])
+def test_an_inner_lock_is_served_in_order_while_all_threads_wait_for_the_outer_one(
+    app, anvils, store, monkeypatch, heartbeat
+):
+    monkeypatch.setattr(manual_wait, "HEARTBEAT_INTERVAL", heartbeat)
+    outer, served = lock(app, "outer", wait_timeout=DEADLINE), []
+    another_holds(app, anvils.key)
+
+    async def visit(wanted, name):
+        async with wanted:
+            served.append(name)
+
+    async def main():
+        async with outer:
+            others = asyncio.gather(*(visit(outer, name) for name in "def"))
+            await until(lambda: store.status(outer.key).waiting == 3)
+            assert await anvils.acquire_async(0.02) is None
+            inner = asyncio.gather(*(visit(anvils, name) for name in "abc"))
+            await until(lambda: store.status(anvils.key).waiting)
+            store.release(anvils.key, "theirs")
+            await inner
+        await others
+
+    asyncio.run(main())
+
+    assert served == [*"abcdef"]
+
+
+@pytest.mark.usefixtures("few_threads")
+def test_questions_that_hang_delay_no_release_and_fail_together(app, anvils, store, monkeypatch):
+    asked, timeouts = [], threading.Semaphore(0)
+
+    def hang(request):
+        asked.append(request)
+        assert timeouts.acquire(timeout=DEADLINE)
+        raise StoreError("no answer")
+
+    async def main():
+        async with anvils:
+            monkeypatch.setattr(store, "acquire", hang)
+            waits = [lock(app, "shelf", number).acquire_async() for number in range(20)]
+            errors = asyncio.gather(*waits, return_exceptions=True)
+            await until(lambda: len(asked) >= 3)
+        assert not anvils.holder()
+        monkeypatch.setattr(store, "acquire", acquire)
+        timeouts.release(20)
+        assert {type(error) for error in await errors} == {StoreError}
+
+    acquire = store.acquire
+    asyncio.run(main())
+
+    assert not any(store.seats([lock(app, "shelf", number).key for number in range(20)]))
+
+
+@pytest.mark.usefixtures("few_threads")
+def test_a_release_behind_one_that_times_out_is_made_later(app, anvils, store, monkeypatch, caplog):
+    release, has_timed_out, is_back = store.release, threading.Event(), threading.Event()
+
+    def hang(key, *args):
+        if key != anvils.key:
+            has_timed_out.wait(DEADLINE)
+            raise StoreError("no answer")
+        is_back.wait(DEADLINE)
+        return release(key, *args)
+
+    async def main():
+        other = await lock(app, "other").acquire_async()
+        async with anvils:
+            failing = asyncio.create_task(other.release_async())
+            await asyncio.sleep(0)
+            asyncio.get_running_loop().call_soon(has_timed_out.set)
+        with pytest.raises(StoreError):
+            await failing
+        assert await anvils.acquire_async() is None  # it is not re-entered
+
+    monkeypatch.setattr(store, "release", hang)
+    asyncio.run(main())
+    is_back.set()
+
+    assert f"Could not release {anvils.key}" in caplog.text
+    wait_until(lambda: not anvils.holder(), "it is released")
+
+
+def test_a_new_waiter_does_not_queue_behind_the_polls_of_old_ones(app, anvils, store, monkeypatch):
+    monkeypatch.setattr(manual_wait, "MOST_IN_LINE", 0)
+    monkeypatch.setattr(manual_wait, "_LATER_PAUSE", DEADLINE)
+    monkeypatch.delattr(AppLocks.of(app).part(manual_wait.AsyncCalls), "polling")
+    another_holds(app, anvils.key)
+
+    assert asyncio.run(anvils.acquire_async(0.05)) is None
+    store.release(anvils.key, "theirs")
+
+
+def test_a_forked_child_does_not_queue_for_the_threads_of_its_parent(app, monkeypatch):
+    monkeypatch.setattr(manual_wait, "MOST_CALLS", 0)  # as if all were busy at the fork
+    lease = lock(app, "inventory").acquire()
+
+    with monkeypatch.context() as child:
+        child.setattr(os, "getpid", lambda: 0)
+        assert lease._start_release().result(DEADLINE) is False
+
+    assert lease.release()
 
 
 def test_the_lock_belongs_to_the_task_that_has_acquired_it(app, anvils):
@@ -223,19 +377,19 @@ def test_a_cancel_scope_of_anyio_releases_the_lock(anvils):
 
 def test_a_lock_that_expires_while_the_loop_stands_still_is_acquired_again(app, store, monkeypatch):
     app.conf.singleton_lock_ttl = 0.5
-    acquire, in_thread, tokens = store.acquire, manual_wait.in_thread, []
+    acquire, wait, tokens = store.acquire, manual_wait.AsyncWait._wait, []
 
     def acquire_and_note_the_token(request):
         tokens.append((answer := acquire(request)).holder.fencing_token)
         return answer
 
-    async def ask_and_stand_still(ask):
-        await in_thread(ask)
+    async def ask_and_stand_still(*args):
+        await wait(*args)
         if len(tokens) == 1:
             time.sleep(0.7)
 
     monkeypatch.setattr(store, "acquire", acquire_and_note_the_token)
-    monkeypatch.setattr(manual_wait, "in_thread", ask_and_stand_still)
+    monkeypatch.setattr(manual_wait.AsyncWait, "_wait", ask_and_stand_still)
 
     async def main():
         with suppress(StoreError):  # on a busy machine, an answer can take longer than the TTL
@@ -247,7 +401,7 @@ def test_a_lock_that_expires_while_the_loop_stands_still_is_acquired_again(app, 
     assert tokens
 
 
-@pytest.mark.parametrize("most_in_line", [0, 50], ids=["in the loop", "in line"])
+@pytest.mark.parametrize("most_in_line", [0, 50], ids=["polling", "in line"])
 def test_a_wait_ends_with_its_timeout(app, anvils, store, monkeypatch, most_in_line):
     monkeypatch.setattr(manual_wait, "MOST_IN_LINE", most_in_line)
     another_holds(app, anvils.key)

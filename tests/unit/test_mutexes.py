@@ -37,6 +37,7 @@ from celery_singleton_lock.locking.stores.base import (
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.refusals import Refusals
 from celery_singleton_lock.locking.stores.workflows import Report, Workflow
+from celery_singleton_lock.locking.threads import Threads
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import SignalSafeEvent
 from celery_singleton_lock.worker.brokers.sqs import SQS, Attributes
@@ -275,6 +276,11 @@ def polling():
     return lambda: (operation, poller)
 
 
+def submitting():
+    threads = Threads(most=0)  # so that it starts none
+    return lambda: (lambda: (threads.submit(print), threads.submit_if_free(print)), threads)
+
+
 def logging_refusals():
     refusals = Refusals("nothing works")
 
@@ -325,6 +331,7 @@ OPERATIONS = {
     ("locking/store_lease.py", "_release_mutex"): leasing,
     ("locking/stores/memory/__init__.py", "_mutex"): storing,
     ("locking/stores/refusals.py", "_mutex"): logging_refusals,
+    ("locking/threads.py", "_mutex"): submitting,
     ("prometheus.py", "_counting"): counting,
     ("body/abort.py", "_mutex"): aborting,
     ("worker/brokers/sqs.py", "_mutex"): handing_back,
