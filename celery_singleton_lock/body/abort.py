@@ -17,13 +17,15 @@ that has already returned is left alone while its result is stored.
 The error waits while the body is in a call that would swallow it: see ``_would_swallow``. An
 interruption is routine, and the body still has its lock, so it also waits during calls that must
 not be cut short: see ``_is_unsafe_to_abort``. And it waits while the body waits for coroutines or
-threads that would outlive it: see :mod:`.work`.
+threads that would outlive it: see :mod:`.work`. Such a wait raises the error when it returns: see
+``_ReturnHook``.
 """
 
 from __future__ import annotations
 
 import ctypes
 import gc
+import os
 import signal
 import sys
 import threading
@@ -38,7 +40,7 @@ from typing import Any
 from ..errors import LeaseLostError
 from ..mutexes import new_mutex
 from .coroutines import module_name
-from .work import Work
+from .work import WAIT_NAMES, Wait, Work, find_wait
 
 _SIGNAL = getattr(signal, "SIGUSR1", None)  # Windows has none
 #: How many times an interruption is retried here, and the seconds between two attempts.
@@ -46,6 +48,8 @@ _TRIES, _PAUSE = 100, 0.01
 _PACKAGES = {"celery", __name__.partition(".")[0]}
 #: Functions of these packages that publish, store states or run tasks.
 _UNSAFE_TO_ABORT = {"apply", "apply_async", "replace", "retry", "send_task", "update_state"}
+#: The name of a :class:`_Trigger` among a frame's variables.
+_TRIGGER = "__singleton_trigger__"
 
 
 class Abort(ABC):
@@ -97,6 +101,8 @@ class Abort(ABC):
             if error is LeaseLostError or self._may_raise(self._frame()):
                 self.is_fired = True
                 self._raise_in_body()
+            elif wait := find_wait(self._frame()):
+                _ReturnHook(self).attach_to(wait)
             return True
 
     def _retry_abort(self, error: type[LeaseLostError]) -> None:
@@ -109,6 +115,19 @@ class Abort(ABC):
             if self._is_over:
                 return
             self._try(error)
+
+    def _raise_after(self, wait: Wait) -> None:
+        """In the body, whose wait is returning: raise the error if it can take it now."""
+        with self._mutex:
+            if self.is_fired or not self._work.may_stop_after(wait):
+                return
+            if not self._may_raise(wait.callers[0]):
+                return
+            self.is_fired = True
+        if sys.version_info >= (3, 12) and (tracer := sys.gettrace()):
+            # It has seen this frame return, and will see it raise too. Coverage keeps a stack.
+            tracer(wait.frames[0], "call", None)
+        raise self._error
 
     def disarm(self) -> None:
         """Prevent any later abort. Call this when the body is over, in its thread or greenlet."""
@@ -147,6 +166,59 @@ class Abort(ABC):
 
     @abstractmethod
     def _cancel(self) -> None: ...
+
+
+class _Trigger:
+    """Among a frame's variables, this calls a function in that frame's thread when it returns.
+
+    If something else still refers to the frame, the call comes later, and in any thread.
+    """
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+
+    def __del__(self) -> None:
+        self._function()
+
+
+class _ReturnHook:
+    """A profile function that raises a held-back error as if the body's wait had raised it.
+
+    A body may be between two waits for only microseconds, so no look from outside finds it there.
+    Only its own thread can set a profile function, so a :class:`_Trigger` does that when the call
+    within the wait returns. A wait that has no such call in Python sets it for the next wait.
+
+    Debuggers and coverage use the trace function, which stays as it is.
+    """
+
+    def __init__(self, abort: Abort) -> None:
+        self._abort = abort
+        self._pid = os.getpid()
+
+    def attach_to(self, wait: Wait) -> None:
+        """From any thread: have the body set this function when the wait is about to end."""
+        wait.awaited()
+        for frame in wait.frames[:2]:
+            if _TRIGGER not in frame.f_locals:
+                frame.f_locals[_TRIGGER] = _Trigger(self._install)
+
+    def _install(self) -> None:
+        """Leave a profiler in place, because it could not be restored once this has raised."""
+        if self._is_with_body() and isinstance(sys.getprofile(), _ReturnHook | None):
+            sys.setprofile(self)
+
+    def _is_with_body(self) -> bool:
+        return threading.get_ident() == self._abort._thread and os.getpid() == self._pid
+
+    def __call__(self, frame: FrameType, event: str, _: object) -> None:
+        if self._abort.is_fired or self._abort._is_over:
+            sys.setprofile(None)
+        elif event in ("call", "return") and frame.f_code.co_name in WAIT_NAMES:
+            wait = find_wait(frame)
+            if wait and wait.frames[0] is frame and self._is_with_body():
+                wait.awaited()
+                if event == "return":
+                    self._abort._raise_after(wait)
 
 
 class _SignalAbort(Abort):
@@ -273,8 +345,11 @@ def _is_unsafe_to_abort(frame: FrameType) -> bool:
     """Whether an error in this function would leave damage behind, or stop another task.
 
     A publish may leave half a message in a connection that later runs use. ``retry()`` turns the
-    error into ``Reject``, after which no caller gets an answer. An eager run fails with it.
+    error into ``Reject``, after which no caller gets an answer. An eager run fails with it. A
+    thread that is being started would run, but never be joined.
     """
+    if (_frame_package(frame), frame.f_code.co_name) == ("threading", "start"):
+        return True
     return frame.f_code.co_name in _UNSAFE_TO_ABORT and _frame_package(frame) in _PACKAGES
 
 

@@ -56,7 +56,7 @@ class Coroutines:
         loops = [loop for loop in list(self._asked) if loop.is_running()]
         loops = loops or [f.f_locals["self"] for f in inside if f.f_code.co_name == "run_forever"]
         if not loops and "uvloop" in sys.modules:  # it has no frames, and does not name its thread
-            loops = _instances(sys.modules["uvloop"].Loop)
+            loops = instances(sys.modules["uvloop"].Loop)
             loops = [loop for loop in loops if loop.is_running() and loop not in self._other_loops]
         for loop in loops:
             if (asked_at := self._asked.get(loop)) is None:
@@ -131,7 +131,7 @@ class Coroutines:
         # loop counts as running here too.
         here = asyncio._get_running_loop()
         blocked = {here} if getattr(here, "_thread_id", self._thread) == self._thread else set()
-        for loop in set(_instances(asyncio.AbstractEventLoop)) - blocked:
+        for loop in set(instances(asyncio.AbstractEventLoop)) - blocked:
             if any(map(self._owns, asyncio.all_tasks(loop))) and not loop.is_closed():
                 done = Context().run(asyncio.run_coroutine_threadsafe, self._cancel(), loop)
                 while waits and not done.done() and loop.is_running():
@@ -167,7 +167,7 @@ class Coroutines:
             for thread in threading.enumerate()
             if getattr(thread, "root_task", None) in self._cancelled
         ]
-        for future in _instances(Future):
+        for future in instances(Future):
             for callback in filter(inspect.isfunction, getattr(future, "_done_callbacks", ())):
                 caller = inspect.getclosurevars(callback).nonlocals.get("destination")
                 if asyncio.isfuture(caller) and caller.cancelled() and caller.get_loop() is loop:
@@ -201,7 +201,7 @@ def _serial_number(task: asyncio.Task[Any]) -> int:
     return int(number) if number.isdecimal() else 0
 
 
-def _instances(kind: type) -> list[Any]:
+def instances(kind: type) -> list[Any]:
     """All objects of a class. This avoids ``isinstance``, which would evaluate lazy proxies."""
     kinds = [kind]
     for known in kinds:

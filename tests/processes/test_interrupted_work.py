@@ -7,15 +7,18 @@ import json
 import subprocess
 import sys
 import time
+from concurrent.futures import Future
 from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
+from threading import Thread
 from traceback import walk_stack
 
 import pytest
 
 import waiting
-from celery_singleton_lock.body.coroutines import PAUSE, Coroutines
+from celery_singleton_lock.body.abort import Abort
+from celery_singleton_lock.body.coroutines import PAUSE, Coroutines, module_name
 from celery_singleton_lock.callers.results import Interrupted
 
 PROGRAM = Path(waiting.__file__).parent / "programs" / "interrupted_work.py"
@@ -32,6 +35,7 @@ OWN_LOOPS = [
     *("uvloop.run", "shared_uvloop"),
 ]
 THREADS = ["results", "maps", "waits", "as_completed", "own_executor", "joins"]
+THREADS += ["pool_map", "pool_starmap", "pool_apply", "pool_imap", "pool_results", "own_pool"]
 ORDINARY_CODE = [
     *("sleeps", "waits_for_an_event", "reads_a_queue", "receives"),
     *("sleeps_beside_a_future", "sleeps_beside_a_stopped_loop"),
@@ -43,6 +47,8 @@ def is_possible(pool, row):
         return False
     if sys.version_info < (3, 11) and "waits_for" in row:
         return False  # wait_for may pass on a second cancellation, as it does in asyncio.run
+    if pool == "gevent" and ("billiard" in row or "joins_a_queue" in row):
+        return False  # billiard's pipes block all greenlets, and gevent's queue has no frames
     if "uvloop" in row and (pool == "gevent" or not find_spec("uvloop")):
         return False  # uvloop never yields to other greenlets
     return pool != "gevent" or "computes" not in row  # it cannot stop a greenlet that never yields
@@ -105,8 +111,53 @@ def test_other_work_is_stopped_by_a_check_or_when_the_body_is_back_in_its_own_co
     assert_outcomes(pool, {f"{kind}/{way}": HELD_BACK for way in ways})
 
 
+@pytest.mark.by_version  # so do frames and profile functions
+@pytest.mark.parametrize(
+    "kind", ["loop", *(pytest.param(kind, marks=SLOW) for kind in ("comprehension", "map"))]
+)
+@pytest.mark.parametrize("pool", ["prefork", *(pytest.param(p, marks=SLOW) for p in POOLS[1:])])
+def test_a_body_that_makes_many_short_waits_is_stopped(pool, kind):
+    ways = ["billiards_pool", *THREADS, "joins_a_queue", "joins_before_it_stops_a_thread"]
+    ways += ["async_to_sync:plain", "loop_thread:plain"]
+
+    assert_outcomes(pool, {f"{kind}/{way}": HELD_BACK for way in ways})
+
+
+@pytest.mark.by_version
+def test_an_error_after_a_wait_spares_tracers_profilers_and_a_body_that_has_finished():
+    table = {
+        "traced/pool_apply": HELD_BACK,
+        "profiled/pool_apply": ["SUCCESS", "held back"],
+        "ends/pool_apply": ["SUCCESS", "held back"],
+    }
+
+    assert_outcomes("prefork", table)
+
+
+@pytest.mark.parametrize("function", ["concurrent.futures._base.__init__", "threading.start"])
+def test_a_body_is_not_interrupted_in_the_middle_of_handing_out_work(function):
+    def body():
+        Future()
+        Thread().start()
+
+    def look(frame, event, _):
+        if event == "call" and f"{module_name(frame)}.{frame.f_code.co_name}" == function:
+            answers.append(abort._may_raise(frame))
+
+    abort, answers = Abort.for_current_thread(body.__code__), []
+    abort._error = Interrupted
+    sys.setprofile(look)
+    try:
+        body()
+    finally:
+        sys.setprofile(None)
+        abort.disarm()
+
+    assert answers == [False]
+
+
 def test_a_lost_lease_waits_for_no_work_but_cancels_coroutines():
-    ways = ["async_to_sync:plain", "loop_thread:plain", "results", "joins"]
+    ways = ["async_to_sync:plain", "loop_thread:plain", "results", "joins", "pool_map"]
 
     assert_outcomes("prefork", {f"lost/{way}": ["FAILURE"] for way in ways})
 

@@ -13,8 +13,10 @@ from concurrent import futures
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import cache
+from multiprocessing import dummy
 
 import anyio
+import billiard.pool
 from asgiref.sync import async_to_sync, sync_to_async
 
 from waiting import DEADLINE
@@ -230,6 +232,8 @@ threads_loop = kept(lambda: in_a_thread(new_shared_loop()))
 shared_runner = kept(lambda: used_before(asyncio.Runner()))
 busy_runner = kept(lambda: used_before(asyncio.Runner(loop_factory=new_shared_loop)))
 shared_executor = kept(lambda: futures.ThreadPoolExecutor(4))
+shared_pool = kept(lambda: dummy.Pool(2))
+process_pool = kept(lambda: billiard.pool.Pool(1))
 
 
 def on_a_loop_of_its_own(work, job):
@@ -303,6 +307,61 @@ def joins(job):
         thread.start()
     for thread in threads:
         thread.join()
+
+
+def joins_a_queue(job):
+    def consume():
+        with suppress(Exception):
+            job.in_thread()
+        items.task_done()
+
+    items = queue.Queue()
+    items.put(1)
+    shared_executor().submit(consume)
+    items.join()
+
+
+def joins_before_it_stops_a_thread(job):
+    may_stop = threading.Event()
+    consumer = threading.Thread(target=may_stop.wait)
+    consumer.start()
+    joins(job)
+    may_stop.set()
+    consumer.join()
+
+
+def pool_map(job):
+    shared_pool().map(job.in_thread, (1, 10))
+
+
+def pool_starmap(job):
+    shared_pool().starmap(job.in_thread, [(1,), (10,)])
+
+
+def pool_apply(job):
+    shared_pool().apply(job.in_thread)
+
+
+def pool_imap(job):
+    list(shared_pool().imap(job.in_thread, (1, 30)))
+
+
+def pool_results(job):
+    for _, result in [(n, shared_pool().apply_async(job.in_thread, (n,))) for n in (1, 30)]:
+        result.get()
+
+
+def own_pool(job):
+    with dummy.Pool(2) as pool:
+        list(pool.imap_unordered(job.in_thread, (1, 1, 30, 1, 1, 1), chunksize=2))
+
+
+def billiards_pool(job):
+    """The work in its process ends only when the job does."""
+    ours, theirs = billiard.Pipe()
+    result = process_pool().apply_async(theirs.recv)
+    threading.Thread(target=lambda: (job.in_thread(), ours.send(1)), daemon=True).start()
+    result.get()
 
 
 def sleeps(job):
