@@ -39,18 +39,13 @@ _PATIENCE = 1.0
 _POOLS = ("multiprocessing.pool", "billiard.pool")
 _POOL_AND_JOBS = ("Pool", "ApplyResult", "IMapIterator")
 _WAITING_PACKAGES = ("asgiref.", "concurrent.futures.", "trio.", *_POOLS)
+_JOIN = threading.Thread.join.__name__
 #: The functions that wait. Others, such as ``submit``, return work that an error would lose.
 WAIT_NAMES = {
-    *(
-        "__call__",
-        "run",
-        "run_until_complete",
-        threading.Thread.join.__name__,
-        "__exit__",
-        "shutdown",
-    ),
-    *("result", "_result_or_cancel", "exception", "wait"),
-    *("apply", "get", "map", "starmap", "next"),
+    *("__call__", "run", "run_until_complete"),  # for coroutines
+    *(_JOIN, "__exit__", "shutdown"),  # for threads
+    *("result", "_result_or_cancel", "exception", "wait"),  # for futures
+    *("apply", "get", "map", "starmap", "next"),  # for the jobs of a pool
 }
 _COLLECTIONS = (list, tuple, set, dict, deque)
 
@@ -319,5 +314,4 @@ def _waits_for_work(frame: FrameType) -> bool:
 
 def _is_join(frame: FrameType) -> bool:
     package = module_name(frame).partition(".")[0]
-    is_named_so = frame.f_code.co_name == threading.Thread.join.__name__
-    return is_named_so and package in ("threading", "queue", "gevent")
+    return frame.f_code.co_name == _JOIN and package in ("threading", "queue", "gevent")

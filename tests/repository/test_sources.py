@@ -14,7 +14,7 @@ MODULES = {
 NAMED_TUPLES = {"_asdict", "_make", "_replace"}
 PYTHONS = {"_current_frames", "_get_running_loop"}
 #: These are asked for with a default, and test_interrupted_work notices if they are gone.
-PYTHONS |= {"_done_callbacks", "_thread_id"}
+PYTHONS |= {"_done_callbacks", "_thread_id", "_cache", "_pool", "_worker_handler"}
 
 
 def test_only_the_escaping_module_creates_loggers():

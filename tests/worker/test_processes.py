@@ -23,10 +23,7 @@ from worker_environment import PROGRAMS
 PASSWORD = "s3cr3t-pw"
 RIGHT_PASSWORD = "r1ght-pw"
 OTHER_UNUSABLE_URLS = [
-    "redis://{nowhere}/0",
     "redis://:{password}@127.0.0.1:no-number/0",
-    "rediss://:{password}@{nowhere}/0",
-    "unix://:{password}@{folder}/redis.sock?db=1",
     "redis://{locked}/0",
     "redis://user:{password}@{locked}/0",
 ]
@@ -173,16 +170,15 @@ def locked_server():
 @pytest.mark.parametrize(
     "url",
     [
-        "redis://:{password}@{nowhere}/0",
         "redis://:{password}@{locked}/0",
         *(pytest.param(url, marks=SLOW) for url in OTHER_UNUSABLE_URLS),
     ],
 )
 def test_a_worker_without_a_usable_store_refuses_to_start_and_prints_no_password(
-    launch_worker, locked_server, nowhere, tmp_path, url
+    launch_worker, locked_server, url
 ):
     locked = f"127.0.0.1:{locked_server.port}"
-    url = url.format(locked=locked, nowhere=nowhere, folder=tmp_path, password=PASSWORD)
+    url = url.format(locked=locked, password=PASSWORD)
     worker = launch_worker(pool="solo", singleton_store_url=url)
 
     line = refusal(worker)
@@ -190,17 +186,24 @@ def test_a_worker_without_a_usable_store_refuses_to_start_and_prints_no_password
     assert "singleton_store_url" in line
 
 
-@pytest.mark.parametrize("setting", ["result_backend", pytest.param("broker_url", marks=SLOW)])
-def test_a_worker_that_cannot_reach_the_redis_it_would_lock_in_names_the_setting(
-    launch_worker, nowhere, setting
+@pytest.mark.parametrize(
+    ("setting", "url"),
+    [
+        ("result_backend", "redis://:{password}@{nowhere}/0"),
+        pytest.param("singleton_store_url", "rediss://:{password}@{nowhere}/0", marks=SLOW),
+        pytest.param("singleton_store_url", "unix://:{password}@{folder}/redis.sock", marks=SLOW),
+    ],
+)
+def test_a_worker_that_cannot_reach_its_store_starts_and_names_the_setting_but_no_password(
+    start_worker, nowhere, tmp_path, setting, url
 ):
-    url = f"redis://:{PASSWORD}@{nowhere}/0"
-    elsewhere = {"broker_url": "memory://", "result_backend": "cache+memory://"}
-    worker = launch_worker(pool="solo", singleton_store_url=None, **{**elsewhere, setting: url})
+    url = url.format(nowhere=nowhere, folder=tmp_path, password=PASSWORD)
 
-    line = refusal(worker)
+    worker = start_worker(pool="solo", **{"singleton_store_url": None, setting: url})
 
-    assert setting in line
+    (line,) = [line for line in worker.logs().splitlines() if "Starting anyway" in line]
+    assert f"comes from {setting}" in line
+    assert PASSWORD not in worker.logs()
 
 
 def test_a_worker_that_starts_logs_no_password(start_worker, locked_server, label):
