@@ -106,6 +106,7 @@ TABLE: dict[str, list[Row]] = {
         Row(REQUEST, "_eta_timer_entry", "lost connections leave timers in memory", (5, 7)),
         Row(CONSUMER, "loop conninfo call_soon initial_prefetch_count task_buckets"),
         Row(CONSUMER, "channel_errors connection_errors ensure_connected"),
+        Row(CONSUMER, "_limit_post_eta", "a task with rate_limit may delay others in an outage"),
         Row(CONSUMER, "perform_pending_operations", UNRESTORED),
         Row(CONSUMER, "add_task_queue cancel_task_queue", "cancel_consumer keeps waiting tasks"),
         Row(WORKER, "pool_cls time_limit soft_time_limit"),

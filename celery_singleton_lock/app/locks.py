@@ -212,7 +212,7 @@ class AppLocks:
 
     def not_ready(self) -> StoreError:
         """The error that makes runs wait as in an outage, until :meth:`is_ready`."""
-        message = f"The lock store {self.store} has not passed this worker's start-up checks yet"
+        message = f"The lock store {self.store} has not been checked since this worker connected"
         return StoreError(message, is_unsent=True)
 
     def is_stopping(self) -> bool:

@@ -19,7 +19,7 @@ class Status(ctypes.Structure):
     Attributes:
         is_stopping: The worker stops. In a warm shutdown, Celery does not notify running bodies.
         is_unchecked: The worker has started without its store, and has yet to test it.
-        lacks_revokes: It has yet to read which calls were revoked before it started.
+        lacks_revokes: It has yet to read which calls were revoked while it was not connected.
         is_failing: A run was requeued for an outage, and no such run has reached the store since.
         has_hung: Whether ``hangs_until`` was ever set. If not, no run has to look at it.
         hangs_until: For each bucket of lock keys, until when its server is not asked, by the

@@ -101,7 +101,6 @@ class RevokeRecord:
         self._small = _Copy(recently_revoked_key(prefix), MOST_WITHOUT_BACKLOGS)
         self._next_read_at = 0.0
         self._is_behind = self._is_exchanging = self._is_retry_due = False
-        self._locks.shared.status.lacks_revokes = True
 
     def add(self, task_ids: Iterable[Any]) -> None:
         """Record the ids of a revoke command."""
@@ -117,6 +116,7 @@ class RevokeRecord:
     def on_connection(self) -> None:
         """Read what was revoked while this worker was not connected."""
         self._is_retry_due = False  # Celery has dropped the timers of the last connection
+        self._locks.shared.status.lacks_revokes = True
         is_hanging = self._locks.hangs.is_hanging(revoked_key(self._locks.address.key_prefix))
         self._update(0.0 if is_hanging else LONGEST_WAIT)
 

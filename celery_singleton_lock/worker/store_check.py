@@ -16,7 +16,7 @@ from celery.exceptions import WorkerShutdown
 from celery.worker import state
 
 from ..app.locks import AppLocks
-from ..errors import NO_ANSWER, ConfigurationError, SingletonError, StoreError
+from ..errors import ConfigurationError, SingletonError, StoreError
 from ..escaping import get_logger
 from ..forks import without_forks
 from ..locking.stores.refusals import error_cause
@@ -33,21 +33,22 @@ RETRY_IF_DOWN, RETRY_IF_WRONG = 1.0, 5.0
 _PASSING = re.compile(
     r"\b(OOM|maxmemory|BUSY|MISCONF|CLUSTERDOWN|MASTERDOWN|TRYAGAIN|NOREPLICAS)\b"
 )
-#: Errors that redis-py reports as a failure to connect, although a server has answered.
+#: Errors that count as a failure to connect, although a server has answered.
 _WRONG = re.compile(
     r"invalid (username-)?password|without any password|[Aa]uthenticat|has no master named"
-    r"|CERTIFICATE_|WRONG_VERSION_NUMBER|Protocol Error|DB index"
+    r"|CERTIFICATE_|WRONG_VERSION_NUMBER|Protocol Error|DB index|unknown command"
+    r"|is (not )?a (Redis|replica)|returned no credentials"
 )
 
 
-def is_outage(error: SingletonError) -> bool:
+def is_outage(error: Exception) -> bool:
     """Whether an error of the store may end without a change to the setup."""
     if not isinstance(error, StoreError):
         return False
     text = str(error)
     if error.is_refused:
         return bool(_PASSING.search(text))
-    return NO_ANSWER in text and not _WRONG.search(text)
+    return not _WRONG.search(text)
 
 
 def check_now(worker: Any) -> bool:
@@ -100,7 +101,7 @@ def _keep_checking(app: Any) -> None:
     while not locks.is_stopping():
         try:
             _check(app)
-        except SingletonError as error:
+        except Exception as error:  # noqa: BLE001 -- without this thread, tasks wait for ever
             if is_outage(error):
                 time.sleep(RETRY_IF_DOWN)
                 continue

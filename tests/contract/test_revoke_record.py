@@ -151,8 +151,12 @@ def test_without_backlogs_the_record_of_0_3_0_is_read_and_stays_whole(private_se
 def test_runs_wait_for_the_record_unless_the_store_forbids_it(
     start_worker, stopped, monkeypatch, error, is_ready
 ):
+    reconnected = start_worker()
     monkeypatch.setattr(stopped[0], "run_operation", Mock(side_effect=error))
 
+    reconnected.on_connection()
+
+    assert reconnected._locks.is_ready() is is_ready
     assert start_worker()._locks.is_ready() is is_ready
 
 

@@ -248,6 +248,7 @@ def test_a_call_stays_revoked_if_the_next_worker_starts_without_the_store(start,
         row(SLOW, "redis", "prefork", hangs, 300, {"worker_max_tasks_per_child": 20}),
         row(SLOW, "redis", "prefork", hangs, 300, {"sync_options": {"on_conflict": "wait"}}),
         row(SLOW, "redis", "prefork", hangs, 300, {"sync_options": {"on_conflict": "interrupt"}}),
+        row(SLOW, "redis", "prefork", hangs, 300, {"sync_options": {"rate_limit": "1000/s"}}),
         row(SLOW, "rabbitmq", "prefork", hangs, 300, {}),
         row(SLOW, "redis", "solo", hangs, 300, {}),
         row(SLOW, "redis", "threads", hangs, 300, {}),
@@ -275,3 +276,17 @@ def test_calls_that_pile_up_in_an_outage_take_only_a_few_slots_a_second(
 
     assert site.outcome("sync", *ticks) == "ran"
     assert len(site.ran("sync")) == count
+
+
+@SLOW
+def test_calls_that_pile_up_beyond_the_eta_limit_do_not_block_their_queue(start, server):
+    """At five tries a second, the mail would miss the test's deadline."""
+    site = start(STORE, sync_options={}, worker_eta_task_limit=100)
+    site.worker.ready()
+
+    with refuses(server):
+        site.send("sync", *range(800))
+        wait_until(lambda: len(site.ran("slots")) >= 800, "all have been requeued")
+        site.send("mail", "during")
+
+        assert site.outcome("mail", "during") == "ran"

@@ -24,7 +24,7 @@ TRY_EVERY = 0.2
 
 class _Due(NamedTuple):
     request: Any
-    to_pool: Callable[[Any], None]
+    to_pool: Callable[[], None]
     #: When it expires, or the broker's timeout for its message is near, by the monotonic clock.
     stays_until: float
 
@@ -42,8 +42,8 @@ class OutageRetries:
         self._due: deque[_Due] = deque()
         self._has_timer = False
 
-    def add(self, request: Any, to_pool: Callable[[Any], None]) -> None:
-        """Call ``to_pool`` with a request whose eta has come, when it is its turn."""
+    def add(self, request: Any, to_pool: Callable[[], None]) -> None:
+        """Call ``to_pool`` for a request whose eta has come, when it is its turn."""
         self._keep_loop_awake()
         stays_until = time.monotonic() + self._timers.longest_stay(request)
         self._due.append(_Due(request, to_pool, stays_until))
@@ -61,14 +61,20 @@ class OutageRetries:
             self._has_timer = False
             return
         self._has_timer = True
-        is_out_of_turn = due.stays_until <= time.monotonic() or due.request.id in state.revoked
-        if self._locks.shared.status.is_failing and not is_out_of_turn:
+        if self._locks.shared.status.is_failing and not self._has_to_leave(due):
             self._locks.hangs.watch_all()
             self._consumer.timer.call_after(TRY_EVERY, self._send_next)
         else:
             self._keep_loop_awake()
             self._consumer.timer.call_after(0, self._send_next)
-        due.to_pool(due.request)
+        due.to_pool()
+
+    def _has_to_leave(self, due: _Due) -> bool:
+        """Whether a call goes without using up a turn."""
+        limit = self._consumer.app.conf.get("worker_eta_task_limit")
+        if limit and len(self._due) >= limit // 2:  # at the limit, no other task would be received
+            return True
+        return due.stays_until <= time.monotonic() or due.request.id in state.revoked
 
     def _keep_loop_awake(self) -> None:
         """After ten timers in a row, Celery's loop would sleep for a second."""

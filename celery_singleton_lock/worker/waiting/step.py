@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from contextlib import ExitStack
+from functools import partial, wraps
 from typing import Any
 
 from celery import bootsteps
@@ -114,17 +115,17 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
 
 def outage_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Any:
     """Make a strategy under which the runs that an outage has delayed take turns."""
-    to_pool = consumer.apply_eta_task
 
-    def apply_eta_task(request: Any) -> None:
+    def when_due(to_pool: Callable[..., None], request: Any, *args: Any) -> None:
         parking = get_parking(consumer)
         if parking and request.waiting.away_since is not None:
-            parking.outage_retries.add(request, to_pool)
+            parking.outage_retries.add(request, partial(to_pool, request, *args))
         else:
-            to_pool(request)
+            to_pool(request, *args)
 
-    consumer.apply_eta_task = apply_eta_task
-    try:
+    with ExitStack() as stack:
+        for name in "apply_eta_task", "_limit_post_eta":  # the second with Celery's rate_limit
+            if own := getattr(consumer, name, None):
+                setattr(consumer, name, wraps(own)(partial(when_due, own)))
+                stack.callback(setattr, consumer, name, own)
         return make_strategy()
-    finally:
-        consumer.apply_eta_task = to_pool
