@@ -55,6 +55,7 @@ PUB_SUB = "kombu.transport.gcpubsub:Transport"
 LATE = "the lock of a task that has ended, or was killed or revoked, may be released late"
 SLOW = "a task that waits for its lock may start late"
 UNRESTORED = "after a shutdown or a lost connection, waiting tasks may be redelivered late"
+UNRECORDED = "a worker that crashes while tasks wait in it is more likely to lose a message"
 UNLIMITED = "a task may outlast its time limit if its worker reconnects to the broker"
 PROTOCOL_1 = "a task of protocol 1 may fail or be lost if it has to wait"
 NO_BACKLOGS = "long lines of waiting tasks cannot be moved to backlogs"
@@ -151,6 +152,8 @@ TABLE: dict[str, list[Row]] = {
         Row(REDIS, "pool ack_emulation visibility_timeout global_keyprefix _in_poll _brpop_read"),
         Row(REDIS, "unacked_key unacked_index_key _put _q_for_pri _get_message_priority"),
         Row(REDIS, "priority_steps", SLOW),
+        Row(REDIS, "_brpop_start handlers client", UNRECORDED),
+        Row(f"{VIRTUAL}:QoS", "prefetch_count can_consume_max_estimate", UNRECORDED),
         Row("kombu.transport.redis:QoS", "_delivered restore_by_tag", UNRESTORED),
         Row(f"{VIRTUAL}:QoS", "ack append can_consume"),
         Row(f"{VIRTUAL}:Message", "_raw"),

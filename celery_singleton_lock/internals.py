@@ -198,6 +198,24 @@ def deliver(consumer: Any, message: Any) -> None:
     consumer._receive_callback(message)
 
 
+def wrap_fetches(channel: Any, start: Callable[..., None], read: Callable[..., None]) -> None:
+    """Wrap how a Redis channel sends its BRPOP, and how the main loop has it read the answer.
+
+    Each wrapper gets kombu's method first. The public way would be a transport of our own, which
+    users would have to name in their settings.
+    """
+    channel._brpop_start = partial(start, channel._brpop_start)
+    for command, handler in channel.handlers.items():
+        if handler == channel._brpop_read:
+            channel.handlers[command] = partial(read, handler)
+
+
+def ensure_fetch(channel: Any) -> None:
+    """Have a Redis channel send its BRPOP, unless it has. The public way waits for the answer."""
+    if not channel._in_poll:
+        channel._brpop_start()
+
+
 def finish_fetch(channel: Any) -> None:
     """Wait for the end of a Redis channel's BRPOP, a second by default.
 
@@ -214,6 +232,7 @@ def always_read_fetches(channel: Any) -> None:
 
     A worker can reach the limit after it has asked, as when a parked run starts. kombu would leave
     the message in the socket until a task has ended, and a kill would lose it during all that time.
+    If ``AtomicPop`` has recorded it, nobody would renew it meanwhile, so it could come twice.
     Nothing public tells whether a BRPOP is under way. kombu still sends no new one at the limit.
     """
     can_consume = channel.qos.can_consume

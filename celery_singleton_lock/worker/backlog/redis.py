@@ -58,6 +58,7 @@ from ..brokers.base import (
     first_step,
 )
 from ..brokers.prefetch import raise_prefetch_count
+from ..brokers.redis_pop import AtomicPop
 from ..brokers.redis_restore import get_early_restore, waiting_set_key
 
 dumps: Callable[[Any], str] = kombu_json.dumps
@@ -422,6 +423,11 @@ class Redis(Broker):
     def start(self, consumer: Any) -> None:
         super().start(consumer)
         always_read_fetches(self._channel)
+
+    def protect_reads(
+        self, count_parked: Callable[[], int], has_backlog: Callable[[], bool]
+    ) -> None:
+        AtomicPop(self._consumer, count_parked, has_backlog).install()
 
     def allows_backlogs(self, queue: str) -> bool:
         return True

@@ -3,6 +3,7 @@
 - ``base``: what all brokers can do. ``sqs`` is its subclass for Amazon SQS. Those for Redis and
   RabbitMQ are in ``worker/backlog/``, because they store backlogs.
 - ``prefetch``, ``limits``, ``tls_buffer``: keep messages coming from RabbitMQ.
+- ``redis_pop``: takes a message from a Redis queue in such a way that a crash cannot lose it.
 - ``redis_restore``: returns the waiting messages of a crashed worker to a Redis queue.
 - ``access``: how commands and metrics reach the broker without hanging.
 """

@@ -257,6 +257,11 @@ class Broker:
         """Work for Celery's consumer, which does not consume yet."""
         self._consumer = consumer
 
+    def protect_reads(
+        self, count_parked: Callable[[], int], has_backlog: Callable[[], bool]
+    ) -> None:
+        """Keep a crash from losing what the worker reads while runs wait. Only Redis needs this."""
+
     def on_message(self, message: Any) -> Call | None:
         """Prepare a message for Celery. Returns its call if it has to be sent anew first."""
         return None
