@@ -58,14 +58,14 @@ def last_writes(client, queue):
         name, *args = write.split("\r\n")[1::2]
         name, ids = name.upper(), TASK_ID.findall(write)
         if args[:1] == [queue]:
-            if name == "RPOP":  # as which Redis records a BRPOP that has got a message
+            # Redis records a BRPOP that has got a message as RPOP. An HSET follows our own RPOP.
+            if name == "RPOP":
                 name, ids = "BRPOP", [queued.pop()]
             elif name == "LREM":
                 queued.remove(*ids)
             else:
                 {"LPUSH": queued.extendleft, "RPUSH": queued.extend}[name](ids)
         last |= dict.fromkeys(ids, name)
-    assert "cmdstat_rpop" not in client.info("commandstats")
     return last
 
 

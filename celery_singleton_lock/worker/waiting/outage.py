@@ -50,6 +50,10 @@ class OutageRetries:
         if not self._has_timer:
             self._send_next()
 
+    def count(self) -> int:
+        """How many calls wait for their turn."""
+        return len(self._due)
+
     def close(self) -> None:
         """Forget all calls. The broker delivers them again."""
         self._due.clear()

@@ -115,7 +115,11 @@ class Parking:
             consumer, self._wakeups.call, fetched, lambda b: self.overflow.give_back(b)
         )
         self.broker = self._mover.broker
+        self.broker.protect_reads(self._count_waiting, lambda: bool(self._mover.backlogs))
         self.overflow: Overflow = Overflow(consumer, locks, self._decide, self._mover, most)
+
+    def _count_waiting(self) -> int:
+        return self._lines.runs.parked + self.outage_retries.count()
 
     def attach_to_loop(self, hub: Any) -> None:
         """Start the runs that get their lock in Celery's event loop from now on."""
