@@ -8,7 +8,7 @@ import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
 from itertools import product
-from threading import Event, Thread
+from threading import Event, Lock, Thread
 from uuid import uuid4
 
 import pytest
@@ -98,7 +98,11 @@ class Render:
         answer, is_answered = Future(), Event()
         answer.set_running_or_notify_cancel()
 
+        has_started = Lock()  # no error is raised within Thread.start()
+        has_started.acquire()
+
         def ask():
+            has_started.acquire()
             try:
                 answer.set_result(thread.ask_now(key))
             except StoreError as error:
@@ -106,6 +110,7 @@ class Render:
             is_answered.set()
 
         Thread(target=ask).start()
+        has_started.release()
         assert is_answered.wait(DEADLINE)  # a body that waits for a future is not interrupted
         assert answer.result()
 
