@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+from itertools import count
 from typing import Any
 from zlib import crc32
 
@@ -89,10 +90,46 @@ class ChildKeys:
         return pid % self._SLOTS * self._SIZE
 
 
+class DeckTickets:
+    """Whether a run on deck may go on to its body, and whether it has: see ``worker/deck``.
+
+    A ticket's slot has its number while it is valid, and the negative once it is cancelled.
+    """
+
+    _SLOTS = 1 << 14
+    BYTES = 8 * _SLOTS
+
+    def __init__(self, memory: memoryview) -> None:
+        self._shared = memory[: self.BYTES].cast("q")
+        self._numbers = count(1)
+
+    def issue(self) -> int:
+        """In the main process: a new ticket."""
+        ticket = next(self._numbers)
+        self._shared[ticket % self._SLOTS] = ticket
+        return ticket
+
+    def cancel(self, ticket: int) -> None:
+        """In the main process: keep a child from using the ticket, unless it has."""
+        if self.is_unused(ticket):
+            self._shared[ticket % self._SLOTS] = -ticket
+
+    def use(self, ticket: int) -> bool:
+        """In a child: use a ticket up. False if it is not valid."""
+        is_valid = self._shared[ticket % self._SLOTS] == ticket
+        if is_valid:
+            self._shared[ticket % self._SLOTS] = 0
+        return is_valid
+
+    def is_unused(self, ticket: int) -> bool:
+        """Whether the body of the run with this ticket has not begun."""
+        return abs(self._shared[ticket % self._SLOTS]) == ticket
+
+
 class SharedMemory:
     """All of the above, in one block that forked processes inherit."""
 
-    BYTES = Warned.BYTES + ChildKeys.BYTES + ctypes.sizeof(Status)
+    BYTES = Warned.BYTES + ChildKeys.BYTES + DeckTickets.BYTES + ctypes.sizeof(Status)
 
     def __init__(self) -> None:
         self.use(mmap.mmap(-1, self.BYTES))  # costs memory only where it is used
@@ -102,7 +139,8 @@ class SharedMemory:
         memory = memoryview(block)
         self.warned = Warned(memory[: Warned.BYTES])
         self.child_keys = ChildKeys(memory[Warned.BYTES :])
-        self.status = Status.from_buffer(block, Warned.BYTES + ChildKeys.BYTES)
+        self.deck = DeckTickets(memory[Warned.BYTES + ChildKeys.BYTES :])
+        self.status = Status.from_buffer(block, self.BYTES - ctypes.sizeof(Status))
 
 
 def shared_memory(app: Any) -> SharedMemory:

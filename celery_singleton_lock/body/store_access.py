@@ -8,11 +8,12 @@ from functools import partial
 from typing import TypeVar
 
 from ..app.orphans import KeptLock, release_if_orphaned
-from ..callers.results import end_succeeded_copy
+from ..callers.results import RedeliverLocally, end_succeeded_copy
 from ..errors import Holder, StoreError
-from ..locking.stores.base import Acquisition, Place
+from ..locking.stores.base import Acquisition, Place, PlaceOnDeck
 from ..messages.headers import GENERATION
 from ..options.policies import requeue_delay
+from ..publishing.reservations import seconds_to_expiry
 from .requeue import end_at_shutdown, try_requeue
 from .run import Run
 
@@ -53,6 +54,18 @@ def acquire(run: Run, place: Place | None = None, seconds: float | None = None) 
         if call_store(run, partial(release_if_orphaned, run.locks, run.task, run.options, kept)):
             return acquire(run, place, seconds)
     return _with_pause_first(run, answer) if answer.pause else answer
+
+
+def acquire_on_deck(run: Run) -> Acquisition:
+    """Acquire the lock as soon as its holder releases it, or return the run to the main process."""
+    answer = acquire(run, PlaceOnDeck(run.waiting.place, run.waiting.served, due_in=0.0))
+    # A worker that stops parks no runs, so then the caller has to requeue a refused one.
+    stays_here = answer.is_acquired or run.locks.is_stopping()
+    has_expired = seconds_to_expiry(run.task, {"expires": run.expires}) <= 0
+    if stays_here and not has_expired and run.locks.shared.deck.use(run.delivery.deck_ticket):
+        return answer
+    run.own_lease.stay_in_line()  # if it has the lock, Run.end() releases that
+    raise RedeliverLocally("its turn has not come", {})
 
 
 def is_kept_for_min_hold(answer: Acquisition) -> bool:

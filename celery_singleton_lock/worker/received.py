@@ -33,8 +33,9 @@ def note_started(request: Any) -> None:
 def running() -> list[Any]:
     """The requests that are in a slot now, the newest first."""
     requests = (reference() for reference in _started.copy())
-    in_slots = [request for request in requests if request and not request.has_left_pool]
-    return sorted(in_slots, key=lambda request: request.time_start or 0.0, reverse=True)
+    started = (request for request in requests if request and request.time_start is not None)
+    in_slots = [request for request in started if not request.has_left_pool]
+    return sorted(in_slots, key=lambda request: request.time_start, reverse=True)
 
 
 def show_running_to_celery() -> None:

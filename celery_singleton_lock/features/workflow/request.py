@@ -17,7 +17,7 @@ from ...app.locks import AppLocks
 from ...callers.outcomes import fail_downstream
 from ...escaping import task_id_str
 from ...internals import request_context
-from ...locking.stores.base import Claim, Mark
+from ...locking.stores.base import FOR_DECK, Claim, Mark
 from ...locking.stores.terms import PLAIN
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name
 from ...messages.copies import redelivered_within
@@ -68,6 +68,8 @@ class StepRequest(SingletonRequest):
 
     def _new_owner_token(self) -> str:
         options, owner_token = self.lock_options, super()._new_owner_token()
+        if self.sent:  # a step cannot start twice with one token
+            owner_token = owner_token.removeprefix(FOR_DECK)
         is_first_run = options and options.is_workflow and not self._is_inner
         return first_run_token(owner_token) if is_first_run else owner_token
 
@@ -143,8 +145,8 @@ class StepRequest(SingletonRequest):
                 fail_downstream(self.task, error, states.REVOKED, interrupted=flow.task_id)
             self.task.request_stack.pop()
 
-    def _note_end(self, will_run_again: bool = False, is_refused: bool = False) -> None:
-        super()._note_end(will_run_again, is_refused)
+    def note_end(self, will_run_again: bool = False, is_refused: bool = False) -> None:
+        super().note_end(will_run_again, is_refused)
         # With worker_deduplicate_successful_tasks, Celery ends a copy without calling any hook.
         if self.sent and self.request_dict["delivery_info"]["redelivered"] and not will_run_again:
             is_deduplicated = self.app.conf.worker_deduplicate_successful_tasks

@@ -71,6 +71,8 @@ class LockStore(ABC):
     knows_overrides = False
     #: Whether a lock can last for a whole workflow. Only our stores can do that.
     knows_workflows = False
+    #: Whether a run can wait for its turn on deck. Only our Redis store can do that.
+    knows_deck = False
 
     # --- lease: take a lock, renew it and release it ---
 

@@ -98,6 +98,11 @@ class PrefetchRotation:
         if consumer.hub:
             consumer.hub.on_tick.add(self._poll)
 
+    @property
+    def is_due(self) -> bool:
+        """Whether a queue may deliver nothing until a slot is free."""
+        return bool(self._full)
+
     def close(self) -> None:
         """Stop counting messages, because the connection is gone or the worker stops."""
         signals.task_received.disconnect(self._note, sender=self._consumer)

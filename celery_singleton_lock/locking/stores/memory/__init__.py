@@ -190,6 +190,9 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows, KnowsCalls):
 
         A free lock stays free if another run of that process is about to take it.
         """
+        lock = self._entries.lock(parked.key)
+        if lock and parked.runs and parked.runs[0].owner_token == lock.owner_token:  # see park.lua
+            parked = parked._replace(runs=parked.runs[1:], in_all=parked.in_all - 1)
         self._lines.park(parked)
         if not parked.runs:  # the runs that have left may have kept later ones from free seats
             self._hand_over.settle_seats(parked.key)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ..base import ANNOUNCED_WITHIN, FOLLOW_UP_FOR, HANDED_OVER_FOR, Place
+from ..base import ANNOUNCED_WITHIN, BRIEF_HOLD, FOLLOW_UP_FOR, FOR_DECK, HANDED_OVER_FOR, Place
 from ..terms import seats_in
 from .admission import Admission
 from .entries import NOBODY, Entries, Entry, as_holder
@@ -51,7 +51,7 @@ class HandOver:
                 follows=follower.generation,
             )
         elif ahead and self.may_hand_to(key, ahead):
-            self.hand_to(key, ahead, is_anybody_queued)
+            self.hand_to(key, ahead, is_anybody_queued, now - entry.holder.since)
             self._entries.by_key[key].next = followers
             self.settle_seats(key)
 
@@ -118,7 +118,9 @@ class HandOver:
             left_ms = max(0, math.ceil((entry.expires_at - self._clock()) * 1000))
             self._wakeups.send(first.process_name, key, f"+{left_ms}")
 
-    def hand_to(self, key: str, ahead: StandingPlace, is_anybody_queued: bool) -> Entry:
+    def hand_to(
+        self, key: str, ahead: StandingPlace, is_anybody_queued: bool, last_hold: float = math.inf
+    ) -> Entry:
         """Hand a free lock or seat to the waiting run ``ahead``, wake it, and return its entry.
 
         The run has :data:`HANDED_OVER_FOR` seconds to take the lock. If it is parked, its
@@ -131,5 +133,16 @@ class HandOver:
         self._entries.add(key, held)
         self._lines.move_up(key, ahead)
         self._lines.count_served(key, is_anybody_queued)
-        self._wakeups.send(ahead.process_name, key, heir)
+        word = heir
+        is_fast = last_hold < BRIEF_HOLD and _is_for_deck(ahead)
+        if is_fast and (place := self._lines.first_awake(key)) and _is_for_deck(place):
+            if place.name == ahead.name:
+                word += f">{place.owner_token}"
+            else:
+                self._wakeups.send(place.process_name, key, f">{place.owner_token}")
+        self._wakeups.send(ahead.process_name, key, word)
         return held
+
+
+def _is_for_deck(place: StandingPlace) -> bool:
+    return bool(place.process_name) and place.owner_token.startswith(FOR_DECK)

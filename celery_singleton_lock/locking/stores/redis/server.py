@@ -6,7 +6,7 @@ from functools import lru_cache
 
 from redis.exceptions import RedisError
 
-from ..base import LockStore
+from ..base import ON_DECK_FOR, LockStore
 from ..client.endpoint import Endpoint
 from ..client.script_client import ScriptClient
 from ..client.urls import RedisAddress, read_url
@@ -20,6 +20,7 @@ class RedisServer(LockStore):
         self.address = address
         self._endpoint = Endpoint(address)
         self._client, self._connections = ScriptClient(self._endpoint), self._endpoint.route
+        self.knows_deck = self._endpoint.longest_command >= 2 * ON_DECK_FOR
         #: Whether all keys of a script have to lie in one slot; see ``check()``.
         self._has_slots = self._endpoint.is_cluster
         self._refused_marks = Refusals(

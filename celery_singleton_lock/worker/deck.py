@@ -1,0 +1,87 @@
+"""While a line moves fast, its next run goes to a spare slot early, and waits there *on deck*.
+
+The run then acquires the lock in the round trip of its wake-up, without waiting for the main
+process and the pool. If its turn does not come at once, it is parked again.
+
+Celery takes a run on deck for one that has started, and this module makes up for that. It cannot
+make up for an early acknowledgement, so only tasks with ``acks_late`` go on deck.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from billiard.exceptions import WorkerLostError
+from celery.worker import state
+
+from ..app.locks import AppLocks
+from ..callers.results import RedeliverLocally
+from ..internals import restart_time_limits
+from ..locking.stores.terms import PLAIN
+from .dead_child import release_lock
+from .waiting.parking import get_parking
+
+#: Seconds. A lease counts from before the wait, which must take only a small part of it.
+SHORTEST_TTL = 2.0
+#: Seconds by which a run's time limits are longer until this process hears that its turn has come.
+TIME_LIMIT_GRACE = 1.0
+
+
+def may_go_on_deck(request: Any, consumer: Any) -> bool:
+    """Whether a run with ``acks_late`` waits for a lock that each run releases at its end."""
+    options = request.lock_options
+    parking = get_parking(consumer)
+    if not (parking and parking.has_deck and options and options.on_conflict == "wait"):
+        return False
+    is_held_longer = options.lock_min_hold_from_start or options.is_workflow
+    return request.terms == PLAIN and not is_held_longer and options.lock_ttl >= SHORTEST_TTL
+
+
+class DeckVisit:
+    """One run's time on deck. Each method gets its ``SingletonRequest``.
+
+    Attributes:
+        ticket: The child needs it to go on to the body: see ``DeckTickets``.
+    """
+
+    def __init__(self, consumer: Any) -> None:
+        self._consumer = consumer
+        self._locks = AppLocks.of(consumer.app)
+        self._has_turn = False
+        self.ticket = self._locks.shared.deck.issue()
+
+    def note_slot(self, request: Any) -> None:
+        """A child has taken the run, and the pool has started its time limits."""
+        if not self._has_turn:
+            restart_time_limits(request, TIME_LIMIT_GRACE)
+
+    def note_turn(self, request: Any) -> None:
+        """The lock was handed to the run, so its time limits count from now."""
+        self._has_turn = True
+        if request.time_start is not None:
+            restart_time_limits(request)
+
+    def recall(self) -> None:
+        """The run is revoked. Unless it has begun, its child returns it."""
+        self._locks.shared.deck.cancel(self.ticket)
+
+    def takes_back(self, request: Any, error: BaseException) -> bool:
+        """If a run has left its child before its body began, park it again, and return True."""
+        was_killed = isinstance(error, (WorkerLostError, SystemExit))
+        is_back = was_killed or isinstance(error, RedeliverLocally)
+        if not (is_back and self._locks.shared.deck.is_unused(self.ticket)):
+            return False
+        state.task_ready(request)
+        request.time_start = None
+        request.is_in_pool = False
+        is_revoked = request.revoked()  # or expired. Then Celery has ended it now
+        # A lock that a killed child has just acquired stays the run's, as does its owner token.
+        parking = get_parking(self._consumer)
+        if not is_revoked and parking and parking.take_back(request):
+            return True
+        # If the worker stops or has reconnected, the broker delivers the message again.
+        request.note_end(will_run_again=not is_revoked)
+        if was_killed:
+            self._locks.background.run(partial(release_lock, request, not is_revoked))
+        return True
