@@ -385,13 +385,13 @@ class ConflictHandler:
         return Requeue(run.delay) if has_to_leave else outcome
 
     def _has_lost_a_close_race(self, answer: Acquisition) -> bool:
-        """See :data:`CLOSE_RACE`. The main process parks the next calls, so few get here."""
+        """See :data:`CLOSE_RACE`. A hot lock's holder is always new, so few runs may get here."""
         run, holder = self._run, answer.holder
         is_new = not (run.must_not_be_skipped or run.waiting.requeues)
-        if run.options.on_conflict != "wait" or not is_new or answer.is_kept:
+        if not (run.delivery.may_begin_burst and is_new) or answer.is_kept:
             return False
         held_for = time.time() + run.locks.clock_ahead - holder.since
-        return bool(run.delivery.can_be_parked and holder.task_id and held_for < CLOSE_RACE)
+        return bool(holder.task_id and held_for < CLOSE_RACE)
 
     def _is_about_to_release(self, answer: Acquisition) -> bool:
         """Whether the holder in ``answer`` will release the lock in a moment."""

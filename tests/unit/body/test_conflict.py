@@ -273,6 +273,9 @@ def test_a_run_that_was_not_woken_does_not_wait_in_its_slot(
     assert (fate.state, fate.asked) == (states.IGNORED, 1)
 
 
+FIRST_OF_A_BURST = {"number": 7, "can_be_parked": True, "may_begin_burst": True}
+
+
 @pytest.mark.parametrize(
     ("holder", "held_for", "waiting", "waits"),
     [
@@ -292,7 +295,7 @@ def test_a_new_run_waits_in_its_slot_only_if_another_call_has_just_taken_the_loc
     monkeypatch.setattr(conflict_module, "time", clocks)
     monkeypatch.setattr(store, "await_turn", lambda key, *_: store.release(key, "other"))
 
-    fate = booking.deliver(waiting, {"number": 7, "can_be_parked": True})
+    fate = booking.deliver(waiting, FIRST_OF_A_BURST)
 
     assert fate.state == (states.SUCCESS if waits else states.IGNORED)
 
@@ -305,7 +308,7 @@ def test_a_run_that_has_lost_a_close_race_to_a_slow_task_soon_frees_its_slot(
     monkeypatch.setattr(conflict_module, "time", clocks)
     monkeypatch.setattr(store, "await_turn", lambda *args: clock.advance(args[-1]))
 
-    fate = booking.deliver(how={"number": 7, "can_be_parked": True})
+    fate = booking.deliver(how=FIRST_OF_A_BURST)
     store.release(booking.key, "other")
 
     assert clock() - began == pytest.approx(conflict_module.CLOSE_RACE)
