@@ -21,7 +21,7 @@ from .app.context import current_lease
 from .body.back_off import LONGEST_BACK_OFF, RetryAfter, back_off
 from .body.retry import keeping_for_retry, passing_on, retry_call
 from .body.run import Run
-from .body.start import RunHooks, start
+from .body.start import start
 from .body.started import store_started
 from .callers.outcomes import is_published_by_canvas
 from .callers.results import (
@@ -336,7 +336,7 @@ class SingletonTask(Task):
         if self.request.called_directly:
             return super().replace(sig)
         run = Run.of(self)
-        for feature in run.options.hooks(RunHooks) if run.is_started else ():
+        for feature in run.features:
             feature.before_replace(run, sig)
         run.window = None  # its work is the replacement's now, so it records no success
         try:

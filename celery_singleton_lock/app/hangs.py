@@ -47,7 +47,7 @@ class Hangs:
         Raises:
             StoreError: The operation has failed, or was not tried because the server hangs.
         """
-        if self.is_hanging(key):
+        if self._shared.status.has_hung and self.is_hanging(key):
             message = f"The lock store {self._store} {NO_ANSWER} a moment ago, and still hangs"
             raise StoreError(message, is_unsent=True)
         asked_at = time.monotonic()
@@ -62,8 +62,7 @@ class Hangs:
 
     def is_hanging(self, key: str) -> bool:
         """Whether the server of this lock hangs. If so, a thread finds out when that ends."""
-        status = self._shared.status
-        if not status.has_hung or status.hangs_until[bucket_of(key)] <= time.monotonic():
+        if self._shared.status.hangs_until[bucket_of(key)] <= time.monotonic():
             return False
         self.wait_in_thread(key)
         return True

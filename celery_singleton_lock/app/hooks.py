@@ -72,5 +72,8 @@ def app_hooks(app: Any) -> Sequence[AppHooks]:
 
 def lock_keys(app: Any, key: str, message: Any = None) -> LockKeys:
     """See :meth:`AppHooks.lock_keys`. ``key`` may be either of the two."""
-    found = (hooks.lock_keys(key, message) for hooks in app_hooks(app))
-    return next((keys for keys in found if keys.is_inner), LockKeys(key, key))
+    for hooks in app_state(app).hooks:
+        keys = hooks.lock_keys(key, message)
+        if keys.is_inner:
+            return keys
+    return LockKeys(key, key)

@@ -89,7 +89,7 @@ class ManualWait:
     def _ask(self, due_in: float | None = None) -> float:
         """Ask for the lock. Returns the seconds left to wait in line; 0.0 if the wait is over."""
         lease = self.lease
-        place = self._place._replace(due_in=due_in)
+        place = Place(self._place.number, self._place.served, due_in)
         if lease:
             answer = lease.acquire(place)
         else:
@@ -98,12 +98,12 @@ class ManualWait:
             if not answer.is_acquired and self._seconds > 0:
                 self._emit_refusal("wait", answer.holder)
                 self._seconds = min(self._seconds, longest_wait(self._app))
-        self._place = answer.place or Place()
         if self.holder or not answer.is_acquired:
             self.waited = time.monotonic() - self._began_at
         self.holder = None if answer.is_acquired else answer.holder
         if answer.is_acquired:
             return 0.0
+        self._place = answer.place or Place()
         kept = KeptLock(lease.key, answer.holder, answer.kept_since, answer.is_stored)
         if kept.since and release_if_orphaned(self._locks, self._app.Task(), self._options, kept):
             return self._ask(due_in)  # it was kept for a run that has ended

@@ -7,7 +7,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
@@ -65,6 +65,7 @@ class Run:
             what is needed to requeue the message.
         waiting: Since when it has waited, its place in line, and the run that it has joined.
         options: The lock options of the task.
+        features: Those of the task's features that have ``RunHooks``.
         locks: The app's lock store and renewal thread.
         key: The lock key.
         named_key: The same, unless ``key`` is an inner lock of a workflow: see ``LockKeys``.
@@ -87,6 +88,7 @@ class Run:
     """
 
     options: LockOptions
+    features: Sequence[Any] = ()
     locks: AppLocks
     key = named_key = ""
     is_key_pinned = False

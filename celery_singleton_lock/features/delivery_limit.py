@@ -9,7 +9,7 @@ costs such a run a round trip.
 from __future__ import annotations
 
 from ..body.run import Run
-from ..body.start import RunHooks
+from ..body.start import RedeliveryHooks
 from ..callers.outcomes import fail_downstream
 from ..errors import DeliveryLimitError
 from ..locking.keys import message_key
@@ -22,14 +22,14 @@ REMEMBERED_FOR = 86_400.0
 AFTER_REJECTION = 30.0
 
 
-class DeliveryLimit(Feature, RunHooks):
+class DeliveryLimit(Feature, RedeliveryHooks):
     """Every task has this feature, because the limit belongs to its queue."""
 
     key_kinds = ("starts",)
 
-    def after_acquire(self, run: Run) -> None:
+    def after_redelivery(self, run: Run) -> None:
         delivery, task = run.delivery, run.task
-        if not run.waiting.is_redelivered or delivery.limit is None or not task.acks_late:
+        if delivery.limit is None or not task.acks_late:
             return
         name = message_key(run.key, "starts", delivery.message_digest(run.id))
         starts, refusals = 0, run.locks.refusals("the delivery limits of queues are not enforced")

@@ -208,11 +208,12 @@ class LockOptions:
     def named(self, name: str) -> LockOptions:
         """These options for a task of another name. A default ``lock_name`` changes with it."""
         lock_name = name if self.lock_name == self.task_name else self.lock_name
-        # Not dataclasses.replace(): it is slow, and its copy would take the signature apart again.
+        # Not dataclasses.replace(): it is slow, and its copy would derive these again.
         copy = object.__new__(LockOptions)
         fields = vars(self).copy()
         fields["task_name"], fields["lock_name"] = name, lock_name
-        fields["parameters"] = self.parameters
+        for derived in "parameters", "terms", "terms_per_call":
+            fields[derived] = getattr(self, derived)
         object.__setattr__(copy, "__dict__", fields)
         return copy
 
@@ -234,17 +235,6 @@ def is_enabled(app: Any) -> bool:
         return word in _ON
     name = setting_name(app, "singleton_enabled")
     raise ConfigurationError(f"The setting {name} must be True or False, not {short_repr(value)}")
-
-
-def changed_settings(app: Any, *names: str) -> tuple[Any, ...]:
-    """A cache key for a value that is computed from the settings ``names``.
-
-    It holds what this process has changed since Celery has read its settings; all others stay as
-    they are. That is much cheaper than to read a setting through all layers of ``app.conf``.
-    """
-    changes = settings_changes(app)
-    names += tuple(second_name(app, name) for name in names)
-    return (*map(changes.get, names), id(changes), len(changes))
 
 
 def settings_changes(app: Any) -> dict[str, Any]:
@@ -281,13 +271,16 @@ def own_setting(app: Any, name: str) -> Any:
     second = second_name(app, name)
     if not second.isupper():
         second = second.lower()  # as Celery spells it
+    found: dict[str, Any] = {}
     for layer in app.conf.maps:
-        if name in layer or second in layer:
-            break
-    else:
-        return None
-    value = app.conf.get(name)  # Celery knows the name with a namespace
-    if app.namespace or (upper := app.conf.get(second)) is None:
+        for spelling in name, second:
+            if spelling in layer:
+                found.setdefault(spelling, layer[spelling])
+    if found and app.namespace:
+        return app.conf.get(name)  # Celery knows which of the two names comes first
+    value = found.get(name)
+    upper = found.get(second)
+    if upper is None:
         return value
     if value is not None and value != upper:
         raise ConfigurationError(

@@ -28,12 +28,12 @@ from .limits import as_count, parse_limit, parse_rates
 from .lock_options import (
     SCOPES,
     LockOptions,
-    changed_settings,
     duration_setting,
     is_enabled,
     longest_wait,
     own_setting,
     parse_seconds,
+    settings_changes,
 )
 from .names import (
     ATTRIBUTES,
@@ -209,19 +209,17 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
     Raises:
         ConfigurationError: A setting makes no sense.
     """
-    settings = changed_settings(
-        app, "singleton_lock_ttl", "singleton_lock_wait_timeout", "singleton_lock_headers"
-    )
+    changes = settings_changes(app)
     state = app_state(app)
     checked_settings, cache = state.manual_locks or (None, {})
-    if settings != checked_settings or len(cache) >= MOST_NAMES:
+    if (id(changes), changes) != checked_settings:
         with namespaced_errors(app):
             _check_settings(app)  # it looks at all settings, which is too slow for each new name
             state.lock_headers[""] = _parse_header_names(
                 own_setting(app, "singleton_lock_headers"), "The setting singleton_lock_headers"
             )
         cache = {}
-        state.manual_locks = settings, cache
+        state.manual_locks = (id(changes), changes.copy()), cache
     if not isinstance(lock_name, str) or not lock_name:
         raise ConfigurationError(
             f"The name of a lock must be a non-empty string, not {short_repr(lock_name)}"
@@ -235,6 +233,8 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
         wait_timeout = duration_setting(app, "singleton_lock_wait_timeout")
         headers = state.lock_headers.get(lock_name, state.lock_headers[""])
         options = _nameless_options(count, limit, ttl, wait_timeout, headers).named(lock_name)
+        if len(cache) >= MOST_NAMES:
+            cache.clear()
         cache[cache_key] = options
     return options
 

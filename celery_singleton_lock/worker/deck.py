@@ -20,7 +20,7 @@ from ..callers.results import RedeliverLocally
 from ..internals import restart_time_limits
 from ..locking.stores.terms import PLAIN
 from .dead_child import release_lock
-from .waiting.parking import get_parking
+from .waiting.parking import Parking, get_parking
 
 #: Seconds. A lease counts from before the wait, which must take only a small part of it.
 SHORTEST_TTL = 2.0
@@ -28,10 +28,9 @@ SHORTEST_TTL = 2.0
 TIME_LIMIT_GRACE = 1.0
 
 
-def may_go_on_deck(request: Any, consumer: Any) -> bool:
+def may_go_on_deck(request: Any, parking: Parking | None) -> bool:
     """Whether a run with ``acks_late`` waits for a lock that each run releases at its end."""
     options = request.lock_options
-    parking = get_parking(consumer)
     if not (parking and parking.has_deck and options and options.on_conflict == "wait"):
         return False
     is_held_longer = options.lock_min_hold_from_start or options.is_workflow

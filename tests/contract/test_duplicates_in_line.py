@@ -209,7 +209,7 @@ def test_a_killed_call_that_may_be_parked_again_keeps_its_own_key_and_not_the_lo
     office.run()
     office.script = [dies]
     request = office.run()
-    request._delivery = request.delivery._replace(can_be_parked=True)
+    request.delivery = request.delivery._replace(can_be_parked=True)
 
     office.report_death(request)
 

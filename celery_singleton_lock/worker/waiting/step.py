@@ -76,15 +76,16 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
     A strategy receives the messages of one task, and sends their runs to the pool. It uses the
     handlers that the consumer has when the strategy is made.
     """
+    state = consumer_state(consumer)
     to_pool, to_pool_when_due = consumer.on_task_request, consumer.apply_eta_task
 
     def handle(request: Any) -> None:
-        parking = get_parking(consumer)
+        parking = state.parking
         if not (parking and parking.try_park(request)):
             consumer.on_task_request(request)
 
     def apply_eta_task(request: Any) -> None:
-        parking = get_parking(consumer)
+        parking = state.parking
         if parking:
             if parking.overflow.sends_back_due_run(request):
                 return
@@ -99,11 +100,11 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
         consumer.on_task_request, consumer.apply_eta_task = to_pool, to_pool_when_due
 
     def receive(message: Any, body: Any, ack: Any, reject: Any, *args: Any, **kwargs: Any) -> Any:
-        parking = get_parking(consumer)
+        parking = state.parking
         if parking and parking.diverts(message):
             return None
         if fetched_from(message):
-            if record := consumer_state(consumer).revoke_record:
+            if record := state.revoke_record:
                 record.on_fetch()
             if getattr(consumer.pool, "is_green", False):
                 # Before 5.7, Celery would wait for the next message, which only this ack can bring.

@@ -268,7 +268,7 @@ class Fleet:
         stored_at = datetime.fromisoformat(str(meta["date_done"]))
         if stored_at.tzinfo is None:
             stored_at = stored_at.replace(tzinfo=timezone.utc)
-        return stored_at.timestamp() >= run.request._delivery.published_at
+        return stored_at.timestamp() >= run.request.delivery.published_at
 
     def pass_tick(self, runs: list[Run]) -> None:
         """Let a tick pass, in which these renew their leases."""

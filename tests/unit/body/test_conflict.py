@@ -300,6 +300,19 @@ def test_a_new_run_waits_in_its_slot_only_if_another_call_has_just_taken_the_loc
     assert fate.state == (states.SUCCESS if waits else states.IGNORED)
 
 
+def test_a_run_whose_followers_cannot_be_parked_does_not_wait_out_a_close_race(
+    new_booking, store, clock, monkeypatch
+):
+    booking = new_booking(on_conflict="wait")
+    clocks = SimpleNamespace(time=lambda: store.holder(booking.key).since, monotonic=clock)
+    monkeypatch.setattr(conflict_module, "time", clocks)
+    monkeypatch.setattr(store, "await_turn", lambda key, *_: store.release(key, "other"))
+
+    fate = booking.deliver(how=FIRST_OF_A_BURST | {"may_begin_burst": False})
+
+    assert (fate.state, fate.asked) == (states.IGNORED, 1)
+
+
 def test_a_run_that_has_lost_a_close_race_to_a_slow_task_soon_frees_its_slot(
     new_booking, store, clock, monkeypatch
 ):

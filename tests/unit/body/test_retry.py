@@ -57,7 +57,7 @@ def run(hands, message, call=lambda task, *args, **kwargs: task.run(*args, **kwa
         task.after_return("RETRY", None, request.id, args, kwargs, None)
         task.request_stack.pop()
     message.ack()
-    return request._delivery.key
+    return request.delivery.key
 
 
 @pytest.mark.parametrize("lock_args", [None, lambda items, more=None: sorted(items)])
@@ -75,7 +75,7 @@ def test_a_body_that_changes_its_arguments_does_not_change_the_key_of_its_retry(
     retry = hands.receive()
     assert PINNED_KEY in retry.headers
     assert run(hands, retry) == first_key
-    assert hands.request(hands.receive())._delivery.key == first_key
+    assert hands.request(hands.receive()).delivery.key == first_key
 
 
 def test_a_retry_whose_arguments_no_longer_give_a_key_keeps_its_original_key(app, hands):
@@ -93,7 +93,7 @@ def test_a_retry_whose_arguments_no_longer_give_a_key_keeps_its_original_key(app
     ship.delay({"id": "a"})
     run(hands, hands.receive())
 
-    assert hands.request(hands.receive())._delivery.key == ship.lock({"id": "a"}).key
+    assert hands.request(hands.receive()).delivery.key == ship.lock({"id": "a"}).key
 
 
 @pytest.mark.skipif(
@@ -128,7 +128,7 @@ def test_a_retry_with_other_arguments_has_their_key(app, hands):
 
     retry = hands.receive()
     assert PINNED_KEY not in retry.headers
-    assert hands.request(retry)._delivery.key == order.lock(["c"]).key
+    assert hands.request(retry).delivery.key == order.lock(["c"]).key
 
 
 def test_an_argument_added_by_a_base_class_does_not_change_the_key_of_a_retry(app, hands):
@@ -150,4 +150,4 @@ def test_a_forged_key_header_is_ignored(app, hands, forged):
 
     order.apply_async(("a",), headers={PINNED_KEY: forged})
 
-    assert hands.request(hands.receive())._delivery.key == order.lock("a").key
+    assert hands.request(hands.receive()).delivery.key == order.lock("a").key

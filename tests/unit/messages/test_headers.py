@@ -124,7 +124,7 @@ def test_a_forged_header_neither_fails_a_run_nor_drops_it(task, forged):
     answer = run(task, request)
 
     assert (answer.retval, answer.info) == ("ran", None), forged
-    assert AppLocks.of(task.app).store.holder(request._delivery.key) is None
+    assert AppLocks.of(task.app).store.holder(request.delivery.key) is None
 
 
 @settings(max_examples=settings().max_examples // 3)
@@ -133,7 +133,7 @@ def test_a_discarded_message_frees_no_other_runs_lock(task, forged):
     # Given a lock of somebody else, and a message that names it
     store = AppLocks.of(task.app).store
     request = received(task, {**forged, RESERVED: forged.get(RESERVED) or "singleton:{1}:x"})
-    key = request._delivery.key
+    key = request.delivery.key
     store.acquire(LockRequest(key, "other", 60.0, Claimant("other", "there", 7)))
 
     request.free_kept_locks()
@@ -217,7 +217,7 @@ def test_a_run_that_is_discarded_before_it_starts_frees_the_lock_kept_for_it(app
     task = app.task(base=SingletonTask, name="wire.kept", shared=False, lock_on_retry="hold")(body)
     store = AppLocks.of(app).store
     request = received(task, {})
-    key = request._delivery.key
+    key = request.delivery.key
     store.acquire(LockRequest(key, "first", 60.0, Claimant(request.id, "here", 7)))
     store.hold(key, "first", 60.0)
     store.release(key, "first")

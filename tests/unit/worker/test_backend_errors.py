@@ -106,7 +106,7 @@ def test_a_stopping_worker_reports_each_run_that_it_cannot_requeue(
     redelivery = LocalRedelivery(SimpleNamespace(app=None, call_soon=Mock()))
     for request in (request_, receive(), receive()):
         request.acknowledged = True
-        request._delivery = request.delivery._replace(is_alone=is_alone)
+        request.delivery = request.delivery._replace(is_alone=is_alone)
         redelivery.accept(request, {})
 
     redelivery.close()

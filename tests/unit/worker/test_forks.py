@@ -21,7 +21,7 @@ from hearing import hearing
 
 
 def release(request):
-    delivery = request._delivery = request.delivery._replace(is_alone=True)
+    delivery = request.delivery = request.delivery._replace(is_alone=True)
     asked = LockRequest(
         delivery.key, delivery.owner_token, 30.0, Claimant(request.id, "celery@here", 7)
     )

@@ -68,10 +68,10 @@ def exchange(connection: Any, questions: Sequence[bytes]) -> list[Any]:
     After any exception, the caller has to close the connection.
     """
     sock = connection_socket(connection)
-    if len(questions) > 1 or type(sock) is not socket.socket or connection.health_check_interval:
-        connection.send_packed_command(_joined(questions))
+    if len(questions) > 1 or type(sock) is not socket.socket:
+        connection.send_packed_command(_joined(questions), check_health=False)
         return [answer_or_error(connection, question) for question in questions]
-    connection.send_packed_command(questions, False)  # False: no health check
+    connection.send_packed_command(questions, check_health=False)
     try:
         data = sock.recv(SHORT, _PEEK)  # leaves the bytes where the parser can read them
         answer = short_answer(data)
