@@ -7,6 +7,7 @@ this process is interrupted, no caller is left waiting.
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -23,7 +24,7 @@ from .errors import ConfigurationError, StoreError
 from .escaping import escape
 from .internals import request_context
 from .locking.keys import covers, name_and_digest
-from .locking.stores.base import Place
+from .locking.stores.base import ON_DECK_FOR, Place
 from .messages.headers import read_reserved_keys
 from .worker.backlog import open_broker
 from .worker.backlog.survey import count_backlogs
@@ -147,6 +148,7 @@ class Discard:
                 yield count
             if not ended:
                 return
+            time.sleep(3 * ON_DECK_FOR)  # by then, a run on deck has started, or is parked again
 
     def _round(self) -> Iterator[int]:
         # Backlogs first, or the workers would fetch from them as fast as they end what they have.

@@ -91,7 +91,7 @@ class ChildKeys:
 
 
 class DeckTickets:
-    """Whether a run on deck may go on to its body, and whether it has: see ``worker/deck``.
+    """Whether a run on deck may start its body, and whether it has: see ``worker/deck``.
 
     A ticket's slot has its number while it is valid, and the negative once it is cancelled.
     """

@@ -12,7 +12,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from billiard.exceptions import WorkerLostError
+from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.worker import state
 
 from ..app.locks import AppLocks
@@ -25,7 +25,8 @@ from .waiting.parking import Parking, get_parking
 #: Seconds. A lease counts from before the wait, which must take only a small part of it.
 SHORTEST_TTL = 2.0
 #: Seconds by which a run's time limits are longer until this process hears that its turn has come.
-TIME_LIMIT_GRACE = 1.0
+#: By then, the run has given up on a store that hangs.
+TIME_LIMIT_GRACE = 10.0
 
 
 def may_go_on_deck(request: Any, parking: Parking | None) -> bool:
@@ -38,11 +39,7 @@ def may_go_on_deck(request: Any, parking: Parking | None) -> bool:
 
 
 class DeckVisit:
-    """One run's time on deck. Each method gets its ``SingletonRequest``.
-
-    Attributes:
-        ticket: The child needs it to go on to the body: see ``DeckTickets``.
-    """
+    """One run's time on deck. Each method gets its ``SingletonRequest``."""
 
     def __init__(self, consumer: Any) -> None:
         self._consumer = consumer
@@ -62,24 +59,28 @@ class DeckVisit:
             restart_time_limits(request)
 
     def recall(self) -> None:
-        """The run is revoked. Unless it has begun, its child returns it."""
+        """Have the child return the run, unless its body has begun."""
         self._locks.shared.deck.cancel(self.ticket)
 
     def takes_back(self, request: Any, error: BaseException) -> bool:
         """If a run has left its child before its body began, park it again, and return True."""
-        was_killed = isinstance(error, (WorkerLostError, SystemExit))
-        is_back = was_killed or isinstance(error, RedeliverLocally)
-        if not (is_back and self._locks.shared.deck.is_unused(self.ticket)):
+        self.recall()  # at a hard time limit, the pool has yet to kill the child
+        was_killed = isinstance(error, (WorkerLostError, TimeLimitExceeded, SystemExit))
+        # With new headers, it has found an outage, and needs a new owner token.
+        has_returned = isinstance(error, RedeliverLocally) and not error.new_headers
+        if not ((was_killed or has_returned) and self._locks.shared.deck.is_unused(self.ticket)):
             return False
-        state.task_ready(request)
+        state.active_requests.discard(request)
         request.time_start = None
         request.is_in_pool = False
         is_revoked = request.revoked()  # or expired. Then Celery has ended it now
-        # A lock that a killed child has just acquired stays the run's, as does its owner token.
-        parking = get_parking(self._consumer)
-        if not is_revoked and parking and parking.take_back(request):
-            return True
+        if not is_revoked and (parking := get_parking(self._consumer)):
+            if not self._consumer.task_consumer.consuming_from(request.delivery.queue):
+                request.reject(requeue=True)
+            elif parking.take_back(request):
+                return True  # with its owner token, and any lock that a killed child has acquired
         # If the worker stops or has reconnected, the broker delivers the message again.
+        state.task_ready(request)
         request.note_end(will_run_again=not is_revoked)
         if was_killed:
             self._locks.background.run(partial(release_lock, request, not is_revoked))

@@ -85,7 +85,7 @@ def wake_without_a_slot(fleet, count):
 def put_behind_another(worker, run, seconds):
     """Have it be in the pool of its worker for so many seconds, and not start."""
     worker.hub, worker.pool.uses_semaphore, worker.pool.num_processes = object(), True, 2
-    run._apply_result = "Celery's"
+    run.is_in_pool = True
     worker.parking._beat()
     worker._fleet.clock.advance(seconds)
     worker.parking._beat()

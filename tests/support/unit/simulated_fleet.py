@@ -20,7 +20,14 @@ from celery import Celery
 from kombu.common import QoS
 
 import parked_fleet
-from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Parked, Place
+from celery_singleton_lock.locking.stores.base import (
+    FOR_DECK,
+    ON_DECK_FOR,
+    Claimant,
+    LockRequest,
+    Parked,
+    Place,
+)
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.terms import with_urgency
 from celery_singleton_lock.messages import headers
@@ -73,13 +80,17 @@ class Message:
 class Run(parked_fleet.Run):
     """The request that a worker makes of a message."""
 
+    deck = SimpleNamespace(note_turn=id)
+    is_accepted = False
+
     def __init__(self, worker, message):
         call = self.call = message.call
         super().__init__(call.id, Waiting.from_headers(message.headers), 0, call.limit)
         self.message, self.delivery_info = message, message.delivery_info
         number, can_be_parked = worker.parking.on_arrival(self, call.key, call.urgency)
+        prefix = FOR_DECK if worker.fleet.acks_late and call.limit == 1 else ""
         self.delivery = self.delivery._replace(
-            owner_token=with_urgency(self.delivery.owner_token, call.urgency),
+            owner_token=with_urgency(prefix + self.delivery.owner_token, call.urgency),
             key=call.key,
             queue=call.queue,
             number=number,
@@ -219,7 +230,7 @@ class Broker(base.Broker):
 
 
 class Worker:
-    """Celery's consumer, timer and prefork pool, with early acknowledgement."""
+    """Celery's consumer, timer and prefork pool."""
 
     hub, hostname = None, "celery@here"
 
@@ -241,6 +252,7 @@ class Worker:
         self.qos = QoS(None, self.initial_prefetch_count)
         #: The runs that have a slot or wait for one, and those that wait.
         self.reserved, self._without_slot = set(), deque()
+        self.on_deck = []
         self.is_alive, self._is_reading, self._free_at = True, False, defaultdict(float)
         locks = SimpleNamespace(store=fleet.store, clock_ahead=0.0, worker=self)
         self.parking = parking.Parking(self, locks)
@@ -264,6 +276,10 @@ class Worker:
     def poll(self):
         """Look for wake-ups and messages."""
         self.parking._reporter.listen()
+        for run in list(self.on_deck):
+            holder = self.fleet.store.holder(run.call.key)
+            if holder and holder.task_id == str(run.call.id):
+                self._end_wait_on_deck(run)
         if not self._is_reading and self._may_read():
             self._is_reading = True
             self.soon("broker", self._read)
@@ -297,9 +313,30 @@ class Worker:
 
     def _accept(self, run):
         if self.broker.is_consuming:
-            self.broker.ack(run.message)
+            run.is_accepted = True
+            if not self.fleet.acks_late:
+                self.broker.ack(run.message)
             self.parking.note_start(run)
-            self.soon("children", self._start, run)
+            self.soon(
+                "children", self._wait_on_deck if run.delivery.deck_ticket else self._start, run
+            )
+
+    def _wait_on_deck(self, run):
+        self.fleet.deck["visits"] += 1
+        self.on_deck.append(run)
+        self.call_after(ON_DECK_FOR, self._end_wait_on_deck, (run,))
+
+    def _end_wait_on_deck(self, run):
+        if run in self.on_deck:
+            self.on_deck.remove(run)
+            self._start(run)
+
+    def _return_from_deck(self, run):
+        self.fleet.deck["returns"] += 1
+        run.is_accepted = False
+        if not self.parking.take_back(run):
+            self.broker.restore([run.message])
+        self._fill_slot()
 
     def _start(self, run):
         call, fleet = run.call, self.fleet
@@ -308,7 +345,10 @@ class Worker:
             claimant = Claimant(str(call.id), self.hostname, 7)
             request = LockRequest(call.key, run.delivery.owner_token, TTL, claimant, place)
             if not (answer := fleet.store.acquire(request)).is_acquired:
-                self._requeue(run, answer)
+                if run.delivery.deck_ticket:
+                    self.soon("results", self._return_from_deck, run)
+                else:
+                    self._requeue(run, answer)
                 return
             fleet.bodies[call.key].add(call)
             assert len(fleet.bodies[call.key]) <= call.limit, "too many bodies at once"
@@ -333,8 +373,13 @@ class Worker:
 
     def _end(self, run):
         self.reserved.remove(run)
+        if self.fleet.acks_late:
+            self.broker.ack(run.message)
         if run.call.key:
             self.parking.note_end(run, run.call.key, run.was_refused)
+        self._fill_slot()
+
+    def _fill_slot(self):
         if self._without_slot:
             self.soon("pool", self._accept, self._without_slot.popleft())
 
@@ -343,7 +388,8 @@ class Worker:
         self.fleet.state.reserved_requests = self.reserved
         self.parking.stop()
         self.parking.close()
-        self.broker.restore(self.broker.unacked)
+        in_slots = {run.message for run in self.reserved if run.is_accepted}
+        self.broker.restore(message for message in self.broker.unacked if message not in in_slots)
         self.fleet.workers.remove(self)
 
     def kill(self):
@@ -353,6 +399,8 @@ class Worker:
             self.fleet.bodies[run.call.key] -= {run.call} if run.call.worker is self else set()
             if not (run.message in self.broker.unacked or run.was_refused or run.call.ends):
                 self.fleet.calls.remove(run.call)
+            elif run.was_refused or run.call.ends:  # a success marker would stop the copy
+                self.broker.unacked.pop(run.message, None)
         self.broker.restore(self.broker.unacked)
         self.fleet.workers.remove(self)
 
@@ -365,10 +413,13 @@ class Fleet:
         started: The calls in the order of their starts.
         queues: The messages of each queue and backlog.
         trips: How many reports and fetches there were.
+        deck: How many visits to the deck there were, and how many returns from there.
         longest_idle: Seconds for which a lock had room while a run waited beside a free slot.
     """
 
-    def __init__(self, monkeypatch, broker, seed):
+    def __init__(self, monkeypatch, broker, seed, acks_late=False):
+        self.acks_late = acks_late
+        self.deck = Counter()
         self.broker, self.chance, self.clock = broker, random.Random(seed), FakeClock()
         self.store, self.app = MemoryStore(clock=self.clock), Celery(set_as_current=False)
         self.workers, self.calls, self.started, self.trips = [], [], [], Counter()

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from celery_singleton_lock.locking.stores.base import ON_DECK_FOR
 from celery_singleton_lock.locking.stores.terms import HEAD_START
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog.fetcher import Fetcher
@@ -233,12 +234,62 @@ SCENARIOS = [
     (a_hot_lock_is_fetched_and_reported_in_batches, "redis"),
 ]
 NIGHTLY = pytest.mark.nightly(part="model")
+each_seed = pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(n, marks=NIGHTLY) for n in range(2, 30))]
+)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=NIGHTLY) for n in range(2, 30))])
+@each_seed
 @pytest.mark.parametrize(("scenario", "broker"), SCENARIOS)
 def test_a_fleet(monkeypatch, scenario, broker, seed):
     scenario(Fleet(monkeypatch, broker, seed))
+
+
+def a_line_of_fast_and_slow_runs_keeps_its_order_on_deck(fleet):
+    add_workers(fleet, least_slots=2)
+    fleet.pause(0)
+    for _ in range(60):
+        fleet.publish(3, 0.005)
+        fleet.publish(1, ON_DECK_FOR)  # the turn of the next run may come as it returns
+    fleet.run(1.0)
+
+    fleet.resume()
+    fleet.run_to_the_end()
+
+    assert fleet.deck["visits"] > 100
+    assert fleet.deck["returns"] > 10
+    assert places_lost(fleet, fleet.calls) == 0
+    assert fleet.longest_idle < AT_ONCE
+
+
+def no_run_goes_on_deck_while_another_task_wants_the_slot(fleet):
+    fleet.add_worker(2)
+    fleet.pause(0)
+    fleet.publish(40, 0.02)
+    fleet.run(1.0)
+    fleet.resume()
+    while not fleet.deck["visits"]:
+        fleet.run(0.001)
+
+    (other,) = fleet.publish(1, 10.0, lock=None)
+    fleet.run_to_the_end()
+
+    assert other in fleet.started[:5]
+    assert fleet.deck["visits"] < 5
+
+
+@each_seed
+@pytest.mark.parametrize("broker", BROKERS)
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        a_line_of_fast_and_slow_runs_keeps_its_order_on_deck,
+        no_run_goes_on_deck_while_another_task_wants_the_slot,
+        nothing_is_lost_in_pauses_deploys_and_kills,
+    ],
+)
+def test_a_fleet_with_acks_late(monkeypatch, scenario, broker, seed):
+    scenario(Fleet(monkeypatch, broker, seed, acks_late=True))
 
 
 @pytest.mark.parametrize("broker", BROKERS)

@@ -51,7 +51,8 @@ class HandOver:
                 follows=follower.generation,
             )
         elif ahead and self.may_hand_to(key, ahead):
-            self.hand_to(key, ahead, is_anybody_queued, now - entry.holder.since)
+            was_brief = entry.owner_token != NOBODY and now - entry.holder.since < BRIEF_HOLD
+            self.hand_to(key, ahead, is_anybody_queued, was_brief)
             self._entries.by_key[key].next = followers
             self.settle_seats(key)
 
@@ -119,7 +120,7 @@ class HandOver:
             self._wakeups.send(first.process_name, key, f"+{left_ms}")
 
     def hand_to(
-        self, key: str, ahead: StandingPlace, is_anybody_queued: bool, last_hold: float = math.inf
+        self, key: str, ahead: StandingPlace, is_anybody_queued: bool, was_hold_brief: bool = False
     ) -> Entry:
         """Hand a free lock or seat to the waiting run ``ahead``, wake it, and return its entry.
 
@@ -134,7 +135,7 @@ class HandOver:
         self._lines.move_up(key, ahead)
         self._lines.count_served(key, is_anybody_queued)
         word = heir
-        is_fast = last_hold < BRIEF_HOLD and _is_for_deck(ahead)
+        is_fast = was_hold_brief and _is_for_deck(ahead)
         if is_fast and (place := self._lines.first_awake(key)) and _is_for_deck(place):
             if place.name == ahead.name:
                 word += f">{place.owner_token}"

@@ -1,0 +1,53 @@
+"""Orders that may wait on deck, or come in bursts; see worker_app.
+
+With the setting ``on_deck_for``, a run stays on deck for so many seconds, so that even a busy
+machine can cause an accident in that time.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.body.run import Run
+from celery_singleton_lock.locking.stores import redis
+from celery_singleton_lock.worker import deck
+from worker_app import _recorded, _wait_at_gate, app
+
+if "on_deck_for" in app.conf:
+    redis.ON_DECK_FOR = app.conf.on_deck_for
+    deck.TIME_LIMIT_GRACE = 3600.0
+
+
+class Order(SingletonTask):
+    def before_start(self, task_id, args, kwargs):
+        delivery = Run(self).delivery
+        if delivery.deck_ticket:
+            logging.getLogger(__name__).info("%s is on deck", task_id)
+        if delivery.may_begin_burst:
+            logging.getLogger(__name__).info("%s may begin a burst", task_id)
+        super().before_start(task_id, args, kwargs)
+
+
+def _run(self, label, gate=""):
+    with _recorded(self, label):
+        if gate:
+            _wait_at_gate(gate)
+
+
+in_line = partial(
+    app.task,
+    base=Order,
+    bind=True,
+    shared=False,
+    on_conflict="wait",
+    acks_late=True,
+    lock_name="worker_app.order",
+    lock_args="label",
+)
+
+order = in_line(name="deck_tasks.order")(_run)
+early = in_line(name="deck_tasks.early", acks_late=False)(_run)
+by_callable = in_line(name="deck_tasks.by_callable", lock_args=lambda label, gate: label)(_run)
+with_callable_limit = in_line(name="deck_tasks.with_callable_limit", lock_limit=lambda *_: 1)(_run)
