@@ -15,7 +15,7 @@ import invariants
 import workloads as w
 from backlog_traps import ADDING, FETCHING, STOPPING
 from experiments import Scenario
-from released import LAST_OF_0_1, RELEASES
+from released import LAST_OF_0_1, RELEASES, Release
 from waiting import LOCK_TTL, SHORT_TTL
 from worker_fleet import needs_quorum_queues
 
@@ -82,6 +82,22 @@ RATES = Scenario(
 FAILOVER = Scenario(
     w.BUSY_LOCK, [a.the_store_fails_over], [a.runs_go_on], after_each=[a.runs_go_on]
 )
+
+# --- a line so fast that its next run waits on deck ---
+
+DECK = Scenario(
+    w.FAST_LINE,
+    [*WITHOUT_LOSS, a.a_body_is_killed, a.the_store_is_down_and_keeps_its_data],
+    before_each=[a.runs_go_on_deck],
+    last=[a.runs_go_on_deck],
+    visibility_timeout=7,
+)
+KILLS_ON_DECK = DECK._replace(
+    accidents=[a.a_child_freezes_on_deck_and_is_killed, a.the_broker_closes_all_connections] * 2,
+    broker="direct",  # where no visibility timeout brings back a call that a worker has forgotten
+    visibility_timeout=None,
+)
+FAILOVER_ON_DECK = FAILOVER._replace(before_each=[a.runs_go_on_deck], last=[a.runs_go_on_deck])
 
 # --- features that meet on one lock ---
 
@@ -170,12 +186,28 @@ DEPLOY_AND_ROLLBACK = Scenario(
     before_each=[deploys.the_worker_dies_with_its_locks],
     workers=0,
 )
+DEPLOY_ON_DECK = Scenario(
+    w.FAST_LINE,
+    first=[
+        deploys.the_earlier_release_is_at_work,
+        *(a.runs_go_on, a.a_worker_starts),
+        *[a.both_releases_run_calls, a.runs_go_on_deck] * 5,
+        *(a.the_old_workers_stop, a.runs_go_on_deck),
+        # And the rollback.
+        *(a.an_old_worker_starts, a.both_releases_run_calls, a.runs_go_on_deck),
+        *(a.the_new_workers_stop, a.runs_go_on),
+    ],
+    workers=0,
+    earlier=Release("9e9f5c4", "0.3.0"),  # the last one without the deck
+)
 
 SCENARIOS = [
     row(None, "deploy", DEPLOY, stops_workers),
     row("accidents", "policies", POLICIES, stops_workers),
     row("accidents", "many_locks", KILLS, last=[a.a_run_outlasts_the_ttl]),
     row("accidents", "updates", KILLS, workload=w.UPDATES, last=[a.calls_give_way_to_newer_ones]),
+    row("accidents", "deck", DECK, stops_workers),
+    row("accidents", "kills_on_deck", KILLS_ON_DECK),
     row("accidents", "workflows", WORKFLOWS),
     row(
         "accidents",
@@ -212,7 +244,7 @@ SCENARIOS = [
         ),
         broker="direct",
     ),
-    *(row("failovers", store, FAILOVER, store=store) for store in ("sentinel", "cluster")),
+    *(row("failovers", store, FAILOVER_ON_DECK, store=store) for store in ("sentinel", "cluster")),
     row(
         "failovers",
         "crowd_on_sentinel",
@@ -224,6 +256,7 @@ SCENARIOS = [
         row("failovers", "rates_on_cluster", RATES, stops_workers, broker=broker, store="cluster")
         for broker in ("redis", "direct")
     ),
+    row("releases", "deploy_on_deck", DEPLOY_ON_DECK, stops_workers),
     *(
         row(
             "releases",

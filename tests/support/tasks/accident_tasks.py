@@ -114,6 +114,7 @@ class Run(NamedTuple):
         end: Infinite while it runs, and after a kill.
         is_done: Whether it has done all its work, and no retry or further stage follows.
         had_lock: False if it is a step, and its lock was free when it ended.
+        was_on_deck: Whether it went to its slot before its turn, and got the lock there.
     """
 
     task_id: str
@@ -132,6 +133,7 @@ class Run(NamedTuple):
     is_done: bool = False
     had_lock: bool = True
     was_interrupted: bool = False
+    was_on_deck: bool = False
 
     @property
     def is_inner(self) -> bool:
@@ -226,6 +228,12 @@ def _take(label: str, seconds: float) -> None:
         time.sleep(left if 0 < left < 0.1 else 0.1)
 
 
+def _was_on_deck(self: Any) -> bool:
+    if self.app.conf.is_old_release or not isinstance(self, SingletonTask):
+        return False
+    return celery_singleton_lock.body.run.Run.of(self).delivery.deck_ticket > 0
+
+
 @contextmanager
 def _recorded(self: Any, label: str, token: int, stage: int = 0) -> Iterator[dict]:
     request, is_old, ending = self.request, self.app.conf.is_old_release, {}
@@ -233,6 +241,7 @@ def _recorded(self: Any, label: str, token: int, stage: int = 0) -> Iterator[dic
     header = (request.headers or {}).get("singleton_workflow")
     as_step = (header[1][4], header[0]) if header else (0, "")
     run = Run(*who, token, *as_step, stage, time.time() * 1e6, time.monotonic())
+    run = run._replace(was_on_deck=_was_on_deck(self))
     try:
         try:
             note("run", *run)

@@ -75,6 +75,14 @@ def runs_go_on(it: Experiment) -> None:
     )
 
 
+def runs_go_on_deck(it: Experiment) -> None:
+    since = time.monotonic()
+    it.work_until(
+        lambda: any(run.was_on_deck and run.start > since for run in it.runs()),
+        "another run has got its lock on deck",
+    )
+
+
 def a_run_outlasts_the_ttl(it: Experiment) -> None:
     it.work_until(
         lambda: any(run.is_done and run.end - run.start > SHORT_TTL for run in it.runs()),
@@ -134,6 +142,33 @@ def a_body_of_the_next_lock_is_killed(it: Experiment) -> None:
     client().set(flag("stay", lock.label), 1, ex=round(GATED))  # its bodies do not end meanwhile
     a_body_is_killed(it, lock)
     client().delete(flag("stay", lock.label))
+
+
+def _addresses(process: psutil.Process) -> set[str]:
+    return {f"127.0.0.1:{link.laddr.port}" for link in process.net_connections("tcp")}
+
+
+def _is_blocked_in_the_store(it: Experiment, child: psutil.Process) -> bool:
+    with it.store.client() as store:
+        blocked = {link["addr"] for link in store.client_list() if "b" in link["flags"]}
+    # A child may have inherited the connection on which its parent waits for wake-ups.
+    own = _addresses(child) - _addresses(child.parent())
+    return bool(own & blocked)
+
+
+def a_child_freezes_on_deck_and_is_killed(it: Experiment) -> None:
+    """Redis gives it the lock while it is frozen, so it dies with a lock and without a body."""
+
+    def has_hit(pid: int) -> bool:
+        child = psutil.Process(pid)
+        with suspended([child]):
+            if not _is_blocked_in_the_store(it, child):
+                return False
+            time.sleep(1.0)  # in which its turn comes
+            it.kill_child(pid)
+        return True
+
+    it.work_until(lambda: any(map(has_hit, _children(it))), "a child is killed on deck")
 
 
 # --- workers ---
@@ -208,6 +243,10 @@ def an_old_worker_comes_and_goes(it: Experiment) -> None:
 
 def the_old_workers_stop(it: Experiment) -> None:
     it.stop(*(worker for worker in it.workers if worker in it.old))
+
+
+def the_new_workers_stop(it: Experiment) -> None:
+    it.stop(*(worker for worker in it.workers if worker not in it.old))
 
 
 # --- the store ---

@@ -312,6 +312,7 @@ class Experiment:
         self.load = []
         self.drain()
         self.log(f"{len(self.runs())} runs; {len(self.kills)} kills have hit {len(self.hits())}")
+        self.log(f"{sum(run.was_on_deck for run in self.runs())} runs got their lock on deck")
 
     def log(self, what: str) -> None:
         """Add a line to what a test shows when it fails."""

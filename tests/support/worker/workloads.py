@@ -96,6 +96,8 @@ MANY_LOCKS = Workload(
 CROWD = Workload((Stream("wait", "parked_for_each_lock", (0.1,), locks=4),), NO_REMOTE_CONTROL)
 #: The lock passes so often that a failover finds a release or a hand-over under way.
 BUSY_LOCK = Workload((Stream("wait", 30, (0.005,)),))
+#: Holds are so short that the next run waits on deck, and so long that an accident finds it there.
+FAST_LINE = Workload((Stream("wait", 40, (0.015,)),))
 UPDATES = Workload((Stream("rerun", 12, (0.2,)), Stream("rerun", 2, (0.2,))), _ONE_AT_A_TIME)
 RATES = Workload(
     tuple(Stream(way, 8, (0.1,)) for way in ("rate", "rate_and_limit", "rate_and_lock")),
