@@ -110,7 +110,7 @@ def _measurements(
         stack.enter_context(locks.client()),
     )
     measurements = {
-        "hot": lambda: hot.measure(servers.locks, effort),
+        "hot": lambda: hot.measure(locks, effort),
         "runs": lambda: runs.measure(servers, effort),
         "pairs": lambda: pairs.measure(locks, effort),
         "replicas": lambda: replicas.measure(effort),

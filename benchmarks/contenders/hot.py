@@ -13,22 +13,33 @@ from celery_singleton_lock import SingletonTask
 
 from . import LOCKS
 
-#: The environment variable that tells a worker which broker it has.
+#: The environment variables that tell a worker how to reach its broker, its locks and its results.
 BROKER = "BENCHMARKS_HOT_BROKER_URL"
+STORE = "BENCHMARKS_HOT_STORE_URL"
+RESULTS = "BENCHMARKS_HOT_RESULTS_URL"
 QUEUE = "orders"
 #: A list beside the locks: the number of each order, and when its body began and ended.
 ORDERED = "ordered"
+#: Another: the seconds that each unrelated task has waited.
+WAITED = "waited"
 
-_locks_url = os.environ.get(LOCKS, "redis://localhost:6379/0")
-_client = redis.Redis.from_url(_locks_url)
+_notes_url = os.environ.get(LOCKS, "redis://localhost:6379/0")
+_notes = redis.Redis.from_url(_notes_url)  # always on loopback
+_store_url = os.environ.get(STORE, _notes_url)
+_client = redis.Redis.from_url(_store_url)
+
+
+def unrelated(sent_at: float) -> None:
+    """A task without a lock, in the same queue."""
+    _notes.rpush(WAITED, time.monotonic() - sent_at)
 
 
 def ours(sku: str, number: int, seconds: float) -> None:  # noqa: ARG001
-    """The body alone. Its one round trip stands for the order."""
+    """The body alone."""
     began = time.monotonic()
     if seconds:
         time.sleep(seconds)
-    _client.rpush(ORDERED, f"{began} {time.monotonic()} {number}")
+    _notes.rpush(ORDERED, f"{began} {time.monotonic()} {number}")
 
 
 def redis_py_lock(sku: str, number: int, seconds: float) -> None:
@@ -45,16 +56,16 @@ def python_redis_lock(sku: str, number: int, seconds: float) -> None:
         ours(sku, number, seconds)
 
 
-def new_app(broker_url: str) -> Any:
+def new_app(broker_url: str, results_url: str | None = None) -> Any:
     """The app of one broker. Its tasks have the names of the contenders."""
-    app = Celery(__name__, broker=broker_url, set_as_current=False)
-    app.conf.update(task_default_queue=QUEUE, task_ignore_result=True)
-    app.conf.singleton_store_url = os.environ.get(LOCKS, _locks_url)
+    app = Celery(__name__, broker=broker_url, backend=results_url, set_as_current=False)
+    app.conf.update(task_default_queue=QUEUE, task_acks_late=True)
+    app.conf.singleton_store_url = _store_url
     options = {"base": SingletonTask, "on_conflict": "wait", "lock_args": "sku"}
     app.task(ours, name="ours", shared=False, **options)
-    for body in redis_py_lock, python_redis_lock:
+    for body in redis_py_lock, python_redis_lock, unrelated:
         app.task(body, name=body.__name__, shared=False)
     return app
 
 
-app = new_app(os.environ.get(BROKER, "memory://"))
+app = new_app(os.environ.get(BROKER, "memory://"), os.environ.get(RESULTS) or None)
