@@ -306,7 +306,10 @@ def duration_setting(app: Any, name: str, may_be_zero: bool = False) -> float | 
     value = own_setting(app, name)
     if value is None:
         return None
-    return parse_seconds(value, f"The setting {setting_name(app, name)}", may_be_zero)
+    try:
+        return parse_seconds(value, "", may_be_zero)
+    except ConfigurationError as error:  # only now, because it is slow to find out how it is spelt
+        raise ConfigurationError(f"The setting {setting_name(app, name)}{error}") from None
 
 
 def parse_seconds(value: Any, origin: str, may_be_zero: bool) -> float | None:

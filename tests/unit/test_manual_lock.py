@@ -431,6 +431,7 @@ def functions_called_by(call):
 
 @pytest.mark.parametrize("limit", [1, 3])
 def test_a_new_lock_name_costs_about_as_much_as_a_cached_one(app, limit):
+    app.conf.singleton_lock_ttl = 60  # a setting that is set takes longer to read
     lock(app, "known", "anvil", lock_limit=limit)
     gc.collect()  # or finalizers might be counted
 
