@@ -18,13 +18,14 @@ from celery.worker import state
 from ..app.locks import AppLocks
 from ..callers.results import RedeliverLocally
 from ..internals import restart_time_limits
+from ..locking.stores.base import BRIEF_HOLD
 from ..locking.stores.terms import PLAIN
 from .dead_child import release_lock
 from .waiting.parking import Parking, get_parking
 
 #: Seconds. A lease counts from before the wait, which must take only a small part of it.
 SHORTEST_TTL = 2.0
-#: Seconds by which a run's time limits are longer until this process hears that its turn has come.
+#: Seconds by which a short time limit is longer until this process hears of its run's turn.
 #: By then, the run has given up on a store that hangs.
 TIME_LIMIT_GRACE = 10.0
 
@@ -56,6 +57,11 @@ class DeckVisit:
         """The lock was handed to the run, so its time limits count from now."""
         self._has_turn = True
         if request.time_start is not None:
+            # Most runs have ended by then. Celery keeps a cancelled timer until it is due.
+            request.call_later(BRIEF_HOLD, partial(self._restart_time_limits, request))
+
+    def _restart_time_limits(self, request: Any) -> None:
+        if request.deck is self:  # else it has returned, and gone to the pool again
             restart_time_limits(request)
 
     def recall(self) -> None:

@@ -7,6 +7,7 @@ import os
 import threading
 import time
 from collections import deque
+from contextlib import closing
 from enum import Enum
 
 import pytest
@@ -307,3 +308,15 @@ def test_a_duplicate_gets_the_holders_task_id_and_worker_whatever_text_they_cont
         assert (answer.holder.task_id, answer.holder.worker) == first[:2]
 
     assert (answer.is_reserved, answer.is_stored, answer.is_sure) == (False, False, True)
+
+
+def test_the_brokers_health_check_interval_costs_no_command_and_no_parser(proxy, monkeypatch):
+    with closing(store_from_url(f"{proxy.url()}?health_check_interval=1", "the test")) as store:
+        acquire(store)
+        time.sleep(1.1)
+        proxy.asked.clear()
+        monkeypatch.delattr(wire, "answer_or_error")
+
+        assert acquire(store).is_acquired
+
+    assert proxy.asked == ["EVALSHA"]

@@ -212,6 +212,19 @@ def test_a_worker_renews_its_entries_and_checks_for_dead_workers_in_one_round_tr
 
 
 @pytest.mark.usefixtures("without_thread")
+def test_the_end_of_a_run_leaves_the_entry_of_a_later_delivery(private_server, new_worker):
+    worker = new_worker()
+    earlier, later = (request_of(SimpleNamespace(delivery_tag="7"), {}) for _ in range(2))
+    worker.early.note_received(later)
+
+    worker.early.forget(earlier)
+    worker.early._poll(renews_all=True)
+
+    with private_server.client() as client:
+        assert list(noted(client)) == ["7"]
+
+
+@pytest.mark.usefixtures("without_thread")
 def test_thousands_of_entries_come_and_go_in_the_form_that_earlier_releases_read(
     private_server, new_worker
 ):

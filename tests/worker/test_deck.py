@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import signal
 import time
+from contextlib import closing
 
 import psutil
 import pytest
 
+from celery_singleton_lock import discarding
 from celery_singleton_lock.worker.brokers.redis_restore import POLL_INTERVAL
-from deck_tasks import by_callable, early, order, with_callable_limit
+from deck_tasks import by_callable, early, order, short_lived, with_callable_limit
 from long_lines import runs_other_tasks, starts
 from safe_kills import main_of
 from tiers import IN_CI, SLOW, for_each, row
@@ -180,6 +182,20 @@ def test_it_returns_to_a_queue_that_its_worker_has_left(new_sale):
 
 
 @SLOW
+def test_it_is_discarded_with_its_line(new_sale, monkeypatch):
+    monkeypatch.setattr(discarding, "ON_DECK_FOR", 2)
+    sale = new_sale(on_deck_for=5)
+    sale.open()
+    app = sale.fleet.app
+
+    with app.connection() as link, closing(discarding.Discard(app, link, sale.key, 2.0)) as discard:
+        assert sum(discard.run()) == 2
+
+    assert sale.fleet.final_state(sale.second) == "REVOKED"
+    assert sale.finish(1) == sale.sent[:1]
+
+
+@SLOW
 def test_its_message_stays_listed_so_that_it_soon_comes_again_after_a_crash(new_sale):
     sale = new_sale()
     sale.open()
@@ -210,6 +226,9 @@ def test_a_worker_that_stops_leaves_it_to_the_next_one(new_sale, kind):
     ("task", "setup"),
     [
         row(IN_CI, early, {}, id="acknowledged early"),
+        row(SLOW, short_lived, {}, id="a short ttl"),
+        row(SLOW, with_callable_limit, {}, id="a limit"),
+        row(SLOW, order, {"needs_name": "renamed"}, id="a name is missing"),
         row(SLOW, order, {"pool": "threads"}, id="threads"),
         row(SLOW, order, {"worker_prefetch_multiplier": 1}, id="other tasks would not come"),
     ],

@@ -1,7 +1,7 @@
 """Orders that may wait on deck, or come in bursts; see worker_app.
 
 With the setting ``on_deck_for``, a run stays on deck for so many seconds, so that even a busy
-machine can cause an accident in that time.
+machine can cause an accident in that time. With ``needs_name``, the deck needs that of billiard.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from functools import partial
 
-from celery_singleton_lock import SingletonTask
+from celery_singleton_lock import SingletonTask, compatibility
 from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.locking.stores import redis
 from celery_singleton_lock.worker import deck
@@ -18,6 +18,8 @@ from worker_app import _recorded, _wait_at_gate, app
 if "on_deck_for" in app.conf:
     redis.ON_DECK_FOR = app.conf.on_deck_for
     deck.TIME_LIMIT_GRACE = 3600.0
+if "needs_name" in app.conf:
+    compatibility.TABLE["deck"].append(compatibility.Row("billiard.pool", app.conf.needs_name))
 
 
 class Order(SingletonTask):
@@ -49,5 +51,6 @@ in_line = partial(
 
 order = in_line(name="deck_tasks.order")(_run)
 early = in_line(name="deck_tasks.early", acks_late=False)(_run)
+short_lived = in_line(name="deck_tasks.short_lived", lock_ttl=1.9)(_run)
 by_callable = in_line(name="deck_tasks.by_callable", lock_args=lambda label, gate: label)(_run)
 with_callable_limit = in_line(name="deck_tasks.with_callable_limit", lock_limit=lambda *_: 1)(_run)
