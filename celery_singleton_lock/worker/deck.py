@@ -56,13 +56,14 @@ class DeckVisit:
     def note_turn(self, request: Any) -> None:
         """The lock was handed to the run, so its time limits count from now."""
         self._has_turn = True
-        if request.time_start is not None:
-            # Most runs have ended by then. Celery keeps a cancelled timer until it is due.
-            request.call_later(BRIEF_HOLD, partial(self._restart_time_limits, request))
+        # Most runs have ended by then, and Celery would keep each cancelled timer until it is due.
+        request.call_later(BRIEF_HOLD, partial(self._count_as_started, request))
 
-    def _restart_time_limits(self, request: Any) -> None:
-        if request.deck is self:  # else it has returned, and gone to the pool again
+    def _count_as_started(self, request: Any) -> None:
+        if request.deck is self and request in state.active_requests:
             restart_time_limits(request)
+            if not self._locks.shared.deck.is_unused(self.ticket):
+                request.stop_waiting()
 
     def recall(self) -> None:
         """Have the child return the run, unless its body has begun."""

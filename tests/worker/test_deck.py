@@ -196,15 +196,18 @@ def test_it_is_discarded_with_its_line(new_sale, monkeypatch):
 
 
 @SLOW
-def test_its_message_stays_listed_so_that_it_soon_comes_again_after_a_crash(new_sale):
+def test_its_message_stays_listed_so_that_it_soon_comes_again_after_a_crash(new_sale, label):
     sale = new_sale()
-    sale.open()
+    sale.open(gate=f"{label}-second")
     sale.process_on_deck()
 
     time.sleep(3 * POLL_INTERVAL)
 
     with sale.fleet.broker_server.client() as broker:
         assert broker.zcard("unacked_index:held-back") == 2
+        open_gate(label)
+        wait_until(lambda: broker.zcard("unacked_index:held-back") == 1, "only the third is listed")
+    open_gate(f"{label}-second")
     sale.finish()
 
 

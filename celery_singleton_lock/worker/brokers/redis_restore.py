@@ -9,7 +9,7 @@ So the workers share a list in the broker, beside kombu's own. A worker lists ea
 singleton task from when it receives it until its run starts, whatever it waits for: its lock, its
 eta, Celery's ``rate_limit`` or a slot. It renews its entries every few seconds. After its death
 nothing renews them. Then any other worker has kombu restore the messages to their queues, as
-kombu does after the timeout. A run that has gone on deck stays listed until it ends.
+kombu does after the timeout.
 
 An entry is a delivery tag, which stays the same when the message is delivered again. So an entry
 that a worker leaves behind, as after a lost connection, could take the message from the next

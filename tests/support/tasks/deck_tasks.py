@@ -18,6 +18,7 @@ from worker_app import _recorded, _wait_at_gate, app
 if "on_deck_for" in app.conf:
     redis.ON_DECK_FOR = app.conf.on_deck_for
     deck.TIME_LIMIT_GRACE = 3600.0
+    deck.BRIEF_HOLD = 1.0
 if "needs_name" in app.conf:
     compatibility.TABLE["deck"].append(compatibility.Row("billiard.pool", app.conf.needs_name))
 
