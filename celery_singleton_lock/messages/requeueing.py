@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import datetime, timedelta, timezone
 from typing import Any, NoReturn
 
@@ -273,6 +273,12 @@ def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str
         _publish_once(producer, delivery, headers, {"timeout": LONGEST_PUBLISH, **retry_options})
     if returned:  # no queue of that name exists
         raise RequeueError("the queue no longer exists")
+    queue = app.amqp.queues.get(delivery.queue)
+    if queue and producer.connection.transport.driver_type == "redis":
+        # Tasks publish over this connection too. If it breaks before their queue is declared on it,
+        # kombu reconnects but keeps the old channel, so a retry would fail with an AttributeError.
+        with suppress(Exception):  # the run is in its queue
+            producer.maybe_declare(queue)  # type: ignore[no-untyped-call]
 
 
 def _publish_confirmed(
