@@ -92,8 +92,8 @@ class Hangs:
         finally:
             with self._mutex:
                 jobs = self._awaited.pop(server, [])
-        with suppress(StoreError):
-            for job in jobs:
+        for job in jobs:
+            with suppress(StoreError):  # the next one may still reach the store
                 job()
         self._spare(key, 0.0)
 

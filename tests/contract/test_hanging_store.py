@@ -99,3 +99,13 @@ def test_all_processes_spare_the_server_that_hangs_and_use_the_others(monkeypatc
     wait_for_probes()
     assert not any(map(other.is_hanging, keys))
     assert cluster.renew.call_count == 2, "one probe of each process"
+
+
+def test_each_postponed_release_is_sent_although_the_one_before_has_failed():
+    store = Mock()
+    releases = [Mock(side_effect=StoreError("the reply was lost")) for _ in range(3)]
+
+    Hangs(store, "", SharedMemory()).wait_in_thread(bucket_keys("")[0], *releases)
+    wait_for_probes()
+
+    assert [release.call_count for release in releases] == [1, 1, 1]
