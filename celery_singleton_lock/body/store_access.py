@@ -7,6 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
+from celery.exceptions import SoftTimeLimitExceeded
+
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..callers.results import RedeliverLocally, end_succeeded_copy
 from ..errors import Holder, StoreError
@@ -58,7 +60,10 @@ def acquire(run: Run, place: Place | None = None, seconds: float | None = None) 
 
 def acquire_on_deck(run: Run) -> Acquisition:
     """Acquire the lock as soon as its holder releases it, or return the run to the main process."""
-    answer = acquire(run, PlaceOnDeck(run.waiting.place, run.waiting.served, due_in=0.0))
+    try:
+        answer = acquire(run, PlaceOnDeck(run.waiting.place, run.waiting.served, due_in=0.0))
+    except SoftTimeLimitExceeded:  # this process was frozen, and the limit is meant for the body
+        raise RedeliverLocally("it was interrupted before its body", {}) from None
     # A worker that stops parks no runs, so then the caller has to requeue a refused one.
     stays_here = answer.is_acquired or run.locks.is_stopping()
     has_expired = seconds_to_expiry(run.task, {"expires": run.expires}) <= 0

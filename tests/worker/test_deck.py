@@ -122,7 +122,7 @@ def test_it_is_not_repeated_if_its_process_is_killed_in_the_body(new_sale, label
     assert sale.finish(2) == sale.sent
 
 
-@for_each("how", revoke=IN_CI, expiry=SLOW, terminate=SLOW, stamp=SLOW)
+@for_each("how", revoke=IN_CI, expiry=SLOW, terminate=SLOW, SIGUSR1=SLOW, stamp=SLOW)
 def test_it_does_not_run_if_it_is_revoked_or_expires(new_sale, label, how):
     sale = new_sale()
     control = sale.fleet.app.control
@@ -134,6 +134,8 @@ def test_it_does_not_run_if_it_is_revoked_or_expires(new_sale, label, how):
         time.sleep(8)
     elif how == "stamp":
         control.broadcast("revoke_by_stamped_headers", {"headers": {"sale": label}}, **to_worker)
+    elif how == "SIGUSR1":
+        control.revoke(sale.second, terminate=True, signal=how, **to_worker)
     else:
         control.revoke(sale.second, terminate=how == "terminate", **to_worker)
 
@@ -165,6 +167,21 @@ def test_it_still_runs_if_its_process_freezes_until_its_time_limit_kills_it(new_
 
     assert sorted(sale.finish()) == sorted(sale.sent)
     assert sale.fleet.final_state(sale.second) == "SUCCESS"
+
+
+@SLOW
+def test_it_still_runs_if_its_process_is_frozen_past_its_soft_time_limit(new_sale, label):
+    sale = new_sale()
+    sale.open(soft_time_limit=3)
+    process = sale.process_on_deck()
+    process.suspend()
+    open_gate(label)
+    sale.fleet.wait_for_log("Soft time limit")
+
+    process.resume()
+
+    assert sale.fleet.final_state(sale.second) == "SUCCESS"
+    assert sorted(sale.finish()) == sorted(sale.sent)
 
 
 @SLOW
