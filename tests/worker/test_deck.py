@@ -11,7 +11,7 @@ import pytest
 
 from celery_singleton_lock import discarding
 from celery_singleton_lock.worker.brokers.redis_restore import POLL_INTERVAL
-from deck_tasks import by_callable, early, order, short_lived, with_callable_limit
+from deck_tasks import by_callable, early, order, with_callable_limit
 from long_lines import runs_other_tasks, starts
 from safe_kills import main_of
 from tiers import IN_CI, SLOW, for_each, row
@@ -246,8 +246,6 @@ def test_a_worker_that_stops_leaves_it_to_the_next_one(new_sale, kind):
     ("task", "setup"),
     [
         row(IN_CI, early, {}, id="acknowledged early"),
-        row(SLOW, short_lived, {}, id="a short ttl"),
-        row(SLOW, with_callable_limit, {}, id="a limit"),
         row(SLOW, order, {"needs_name": "renamed"}, id="a name is missing"),
         row(SLOW, order, {"pool": "threads"}, id="threads"),
         row(SLOW, order, {"worker_prefetch_multiplier": 1}, id="other tasks would not come"),

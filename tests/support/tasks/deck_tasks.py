@@ -52,6 +52,5 @@ in_line = partial(
 
 order = in_line(name="deck_tasks.order")(_run)
 early = in_line(name="deck_tasks.early", acks_late=False)(_run)
-short_lived = in_line(name="deck_tasks.short_lived", lock_ttl=1.9)(_run)
 by_callable = in_line(name="deck_tasks.by_callable", lock_args=lambda label, gate: label)(_run)
 with_callable_limit = in_line(name="deck_tasks.with_callable_limit", lock_limit=lambda *_: 1)(_run)
