@@ -246,6 +246,7 @@ def test_a_worker_that_stops_leaves_it_to_the_next_one(new_sale, kind):
     ("task", "setup"),
     [
         row(IN_CI, early, {}, id="acknowledged early"),
+        row(SLOW, with_callable_limit, {}, id="a callable limit"),
         row(SLOW, order, {"needs_name": "renamed"}, id="a name is missing"),
         row(SLOW, order, {"pool": "threads"}, id="threads"),
         row(SLOW, order, {"worker_prefetch_multiplier": 1}, id="other tasks would not come"),
