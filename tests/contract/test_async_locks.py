@@ -57,6 +57,10 @@ async def until(condition):
         await asyncio.sleep(0.005)
 
 
+def have_threads_ended():
+    return all(thread.name != "singleton-async" for thread in threading.enumerate())
+
+
 @pytest.mark.quick
 def test_coroutines_take_turns_in_order_and_need_no_thread_of_the_executor(
     anvils, store, monkeypatch
@@ -172,6 +176,8 @@ def test_questions_that_hang_delay_no_release_and_fail_together(app, anvils, sto
 
     async def main():
         async with anvils:
+            # The thread that took the lock answers before it ends, and all three are needed.
+            await until(have_threads_ended)
             monkeypatch.setattr(store, "acquire", hang)
             waits = [lock(app, "shelf", number).acquire_async() for number in range(20)]
             errors = asyncio.gather(*waits, return_exceptions=True)
@@ -301,7 +307,7 @@ def test_a_coroutine_that_is_cancelled_around_any_call_of_the_store_leaves_nothi
     asyncio.run(main())
 
     assert is_gone() or cancels > 1  # else it has not waited for its thread
-    wait_until(lambda: not [t for t in threading.enumerate() if t.name == "singleton-async"], "end")
+    wait_until(have_threads_ended, "its threads have ended")
     assert is_gone()
     end_other_run()
 
