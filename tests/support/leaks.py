@@ -108,7 +108,8 @@ def _dismiss_background(jobs: Any, thread: threading.Thread, _: pytest.MonkeyPat
 
 
 def _dismiss_renewer(renewer: Any, _: threading.Thread, patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(sys.modules[type(renewer).__module__], "IDLE", 0.0)
+    # The module of the method, because the renewer may be of a test's own subclass.
+    patch.setattr(sys.modules[renewer._wait_for_due.__module__], "IDLE", 0.0)
     with renewer._mutex:
         renewer._queues.clear()
         renewer._unanswered = None
