@@ -22,6 +22,7 @@ from typing import Any
 import celery.bin
 
 from redis_server import END_WITH_PARENT
+from worker_coverage import ask_to_save, save_when_asked
 
 #: Not celery.bin.celery, which loads this package as its plugin: each program finds its own copy.
 _COMMANDS = [module.name for module in iter_modules(celery.bin.__path__) if module.name != "celery"]
@@ -81,6 +82,7 @@ class Program(ForkServerProcess):
         # As long as anybody has that open, the fork server outlives its tests.
         os.close(forkserver._forkserver._forkserver_alive_fd)
         os.setsid()
+        save_when_asked()
         target, folder, log, args, environment = self._command
         with log.open("ab") as file:
             os.dup2(file.fileno(), 1)
@@ -119,6 +121,7 @@ def end(program: Program | subprocess.Popen[Any]) -> None:
     """Kill it with its children. Does nothing the second time."""
     if program.returncode is None:  # later, its id may be another's
         with suppress(ProcessLookupError):
+            ask_to_save(program.pid)
             os.killpg(program.pid, signal.SIGKILL)
         program.kill()  # it may lead no group yet
         program.wait()
