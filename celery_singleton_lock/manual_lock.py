@@ -29,9 +29,8 @@ from .locking.threads import to_the_end
 from .mutexes import new_mutex
 from .options.limits import parse_limit
 from .options.lock_options import LockOptions, is_enabled, longest_wait, parse_seconds
-from .options.parsing import named_lock_options
+from .options.parsing import is_task_lock, named_lock_options
 from .options.policies import CUT_SHORT, DEFAULT_BLOCKING_TIMEOUT
-from .state import app_state
 
 logger = get_logger(__name__)
 
@@ -144,7 +143,7 @@ class Lock:
             KeyDerivationError: A value cannot be part of a lock key.
         """
         options = self._options
-        is_known = options.lock_headers or options.lock_name in app_state(self.app).lock_headers
+        is_known = options.lock_headers or is_task_lock(self.app, options.lock_name)
         if not isinstance(headers, Mapping) or (is_known and {*headers} != {*options.lock_headers}):
             raise self._wrong_headers()
         found = Lock(self.app, replace(options, lock_headers=tuple(headers)), *self._call)

@@ -20,6 +20,7 @@ from prometheus_client.registry import Collector
 
 from .app.locks import AppLocks
 from .app.schedules import beat_intervals
+from .app.this_worker import call_in_spawned_children
 from .escaping import escape, get_logger, shorten
 from .inspection import Locks
 from .locking.keys import name_and_digest
@@ -28,7 +29,6 @@ from .mutexes import new_mutex
 from .options.lock_options import is_enabled
 from .options.policies import POLICIES
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
-from .state import app_state
 from .views import LockSnapshot, with_limits, with_seats
 
 logger = get_logger(__name__)
@@ -143,7 +143,7 @@ def count_locks(port: int | None = None) -> None:
 
 def _count_in_children_too(sender: Any, **_: Any) -> None:
     """A spawned process imports the tasks, but perhaps not the module that creates the app."""
-    app_state(sender.app).child_setup.add(f"{__name__}:_count_in_spawned_child")
+    call_in_spawned_children(sender.app, _count_in_spawned_child)
 
 
 def _count_in_spawned_child(_app: Any) -> None:

@@ -38,8 +38,8 @@ from .messages.headers import next_headers
 from .options.lock_options import LockOptions, is_enabled
 from .options.policies import OnConflict
 from .publishing.calls import arguments_as_sent, check_arguments, check_options, make_call
+from .publishing.in_tests import TIMETABLE
 from .publishing.reservations import needs_no_key, publish, signed
-from .state import app_state
 from .task_setup import NotABase, set_up_consumer, set_up_task
 
 
@@ -273,7 +273,7 @@ class SingletonTask(Task):
         # Reading the property raises if the task's own options are wrong, so it comes first.
         if self._singleton_own_options and options:
             options = check_options(self, options)
-            if timetable := app_state(self.app).timetable:  # only in a user's tests
+            if timetable := TIMETABLE.get(self.app):  # only in a user's tests
                 run, message = partial(SingletonTask.apply, self, args, kwargs), {**options, **call}
                 if later := timetable.put_off(self, args or (), kwargs or {}, message, run):
                     return later

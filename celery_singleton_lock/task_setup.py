@@ -21,10 +21,14 @@ from .messages.delivery import note_consumer
 from .messages.headers import read_reserved_keys
 from .options.lookalikes import warn_of_missing_bases
 from .options.names import ATTRIBUTES, DECLARED, own_attribute
-from .options.parsing import UnsupportedByAppError, are_errors_deferred, lock_options
+from .options.parsing import (
+    UnsupportedByAppError,
+    are_errors_deferred,
+    lock_options,
+    note_task_lock,
+)
 from .options.registry import Feature
 from .options.untidy_names import on_untidy_options
-from .state import app_state
 
 logger = get_logger(__name__)
 
@@ -66,8 +70,7 @@ def set_up_task(cls: Any, app: Any) -> None:
         setattr(cls, DECLARED, {name: vars(cls).get(name) for name in ATTRIBUTES})
     cls._singleton_checked = options
     cls._singleton_runs = set()
-    app_state(app).lock_headers[options.lock_name] = options.lock_headers
-    app_state(app).manual_locks = None  # their options depend on that
+    note_task_lock(app, options)
     wrap_task_call(cls, Run.of)
     combine_results(cls)
     defer_started(cls)

@@ -9,7 +9,7 @@ from typing import Any
 import click
 from celery import Celery, current_app
 
-from ..state import app_state
+from .this_worker import THIS_WORKER
 
 #: What follows ``celery -A`` in suggested commands, for callers that have no command line.
 APP_NAME = ContextVar("APP_NAME", default="")
@@ -28,4 +28,4 @@ def app_name(app: Any) -> str:
         typed = ctx.find_root().params.get("app")
         if isinstance(typed, str):  # in Celery 5.4, it is the app itself
             return typed
-    return APP_NAME.get() or app_state(app).typed_name or app.main or "proj"
+    return APP_NAME.get() or THIS_WORKER.get(app).app_name or app.main or "proj"

@@ -21,13 +21,16 @@ from celery import Task, current_task
 
 from ..escaping import get_logger
 from ..locking.lease import Lease, NullLease, UncertainLease
-from ..state import task_state
+from ..state import StateKey
 
 logger = get_logger(__name__)
 
 NO_LEASE = NullLease()
 #: The attribute of Celery's request that has our run. Its ``lease`` is what ``self.lease`` is.
 RUN = "singleton_run"
+
+#: Of a task.
+_HAS_WARNED_OF_MAP = StateKey(bool)
 
 
 @dataclass(slots=True)
@@ -232,8 +235,8 @@ def _next_call(task_class: Any) -> Callable[..., Any] | None:
 def _warn_if_mapped(task: Any) -> None:
     """Warn once if Celery calls a task with a rate directly, which its user may not expect."""
     is_mapped = getattr(task.app.current_task, "name", "") in ("celery.map", "celery.starmap")
-    if is_mapped and "mapped" not in task_state(task).warned:
-        task_state(task).warned.add("mapped")
+    if is_mapped and not _HAS_WARNED_OF_MAP.get(task):
+        _HAS_WARNED_OF_MAP.set(task, True)
         logger.warning(
             "Task %s ignores its lock_rate in chunks, map and starmap, because they call the "
             "task's function directly. Use a group instead",

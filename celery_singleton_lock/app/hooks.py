@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
-from ..state import app_state
+from ..state import StateKey
 
 
 class LockKeys(NamedTuple):
@@ -41,6 +41,10 @@ class AppHooks:
         return nullcontext()
 
 
+#: Of an app: what features have added for all its tasks.
+_HOOKS = StateKey[tuple[AppHooks, ...]](tuple)
+
+
 class ReceiveHooks:
     """How a feature takes part in the worker's main process.
 
@@ -62,17 +66,17 @@ class ReceiveHooks:
 def add_hooks(app: Any, hooks: AppHooks) -> None:
     """Have ``hooks`` called for all tasks of the app, unless it has hooks of that class already."""
     if not any(type(known) is type(hooks) for known in app_hooks(app)):
-        app_state(app).hooks += (hooks,)
+        _HOOKS.set(app, (*app_hooks(app), hooks))
 
 
 def app_hooks(app: Any) -> Sequence[AppHooks]:
     """The hooks that features have added to the app."""
-    return app_state(app).hooks
+    return _HOOKS.get(app)
 
 
 def lock_keys(app: Any, key: str, message: Any = None) -> LockKeys:
     """See :meth:`AppHooks.lock_keys`. ``key`` may be either of the two."""
-    for hooks in app_state(app).hooks:
+    for hooks in _HOOKS.get(app):
         keys = hooks.lock_keys(key, message)
         if keys.is_inner:
             return keys

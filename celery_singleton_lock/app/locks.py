@@ -8,6 +8,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
@@ -29,18 +30,32 @@ from ..locking.stores.workflows import KeepsWorkflows
 from ..options.lock_options import LockOptions
 from ..options.registry import Feature
 from ..signals import lease_lost, lock_acquired, lock_released
-from ..state import app_state
+from ..state import StateKey
 from .address import StoreAddress, find_store
 from .background import BackgroundJobs
 from .context import ExecutionId, owner_here
 from .events import emit
 from .hangs import Hangs
 from .outages import Outages
-from .shared_memory import SharedMemory, shared_memory
+from .shared_memory import SHARED_MEMORY, SharedMemory
 
 logger = get_logger(__name__)
 
 Part = TypeVar("Part")
+
+
+@dataclass
+class CachedLocks:
+    """What :meth:`AppLocks.of` has found for an app so far."""
+
+    #: Where its lock store is. Children inherit this, so they need no broker to find it.
+    address: StoreAddress | None = None
+    #: By process id, because a child must not use the store and the threads of its parent.
+    by_pid: dict[int, AppLocks] = field(default_factory=dict)
+
+
+#: Of an app.
+CACHED_LOCKS = StateKey(CachedLocks)
 
 
 class AppLocks:
@@ -77,27 +92,25 @@ class AppLocks:
         Raises:
             ConfigurationError: The app has no store.
         """
-        state, pid = app_state(app), os.getpid()
-        if found := state.locks.get(pid):
+        cached = CACHED_LOCKS.get(app)
+        pid = os.getpid()
+        if found := cached.by_pid.get(pid):
             return found
-        state.address = address = state.address or find_store(app)
-        locks = cls(address, shared_memory(app))
+        cached.address = cached.address or find_store(app)
+        locks = cls(cached.address, SHARED_MEMORY.get(app))
         # setdefault() is atomic. A mutex could be held by another thread at the moment of a fork.
-        return state.locks.setdefault(pid, locks)
+        return cached.by_pid.setdefault(pid, locks)
 
     @staticmethod
     @contextmanager
     def uncached(app: Any) -> Iterator[None]:
         """For tests: in this block, set the app's cached store aside, so new settings apply."""
-        state = app_state(app)
-        before = state.address, state.locks, state.shared_memory
-        state.address, state.locks, state.shared_memory = None, {}, []
+        cached = CachedLocks()
         try:
-            yield
+            with SHARED_MEMORY.replaced(app, SharedMemory()), CACHED_LOCKS.replaced(app, cached):
+                yield
         finally:
-            found = state.locks.get(os.getpid())
-            state.address, state.locks, state.shared_memory = before
-            if found:
+            if found := cached.by_pid.get(os.getpid()):
                 found.store.close()
 
     def part(self, make: Callable[[AppLocks], Part]) -> Part:

@@ -19,10 +19,10 @@ from ..locking.threads import Threads, to_the_end
 from ..mutexes import new_mutex
 from ..options.lock_options import LockOptions, longest_wait
 from ..signals import lock_refused
-from ..state import app_state
+from ..state import StateKey
 from .events import emit
 from .hooks import LockKeys
-from .locks import AppLocks
+from .locks import CACHED_LOCKS, AppLocks
 from .orphans import KeptLock, release_if_orphaned
 
 #: How many coroutines of a process wait in a thread, which the store wakes. Each of these needs a
@@ -36,6 +36,9 @@ _FIRST_PAUSE, _LATER_PAUSE = 0.01, 0.25
 _POLLS_PER_SECOND = 500
 
 T = TypeVar("T")
+
+#: Of an app: process id → the thread that looks for its store, while coroutines wait for that.
+_SEARCHES = StateKey[dict[int, Future[AppLocks]]](dict)
 
 
 class ManualWait:
@@ -221,12 +224,12 @@ class AsyncWait(ManualWait):
 
 async def find_locks(app: Any) -> AppLocks:
     """``AppLocks.of`` for a coroutine. All share the first call, which may ask the broker."""
-    state = app_state(app)
-    if not state.address:
-        search = state.searches.get(os.getpid())
+    if not CACHED_LOCKS.get(app).address:
+        searches = _SEARCHES.get(app)
+        search = searches.get(os.getpid())
         if search is None or search.done():  # it has failed
             search = Threads(daemon=True).submit(partial(AppLocks.of, app))
-            state.searches[os.getpid()] = search
+            searches[os.getpid()] = search
         await asyncio.wrap_future(search)
     return AppLocks.of(app)
 

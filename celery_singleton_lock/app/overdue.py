@@ -14,10 +14,10 @@ from ..errors import Holder
 from ..escaping import get_logger
 from ..locking.keys import name_and_digest
 from ..options.lock_options import LockOptions, setting
-from ..state import app_state
 from .commands import celery_command
 from .events import log_fields
 from .locks import AppLocks
+from .this_worker import THIS_WORKER
 
 logger = get_logger(__name__)
 
@@ -41,7 +41,7 @@ def allowed_time(task: Any, of_call: TimeLimits | None = None, is_here: bool = T
     sources = (
         of_call or (None, None),
         (task.time_limit, task.soft_time_limit),
-        app_state(app).worker_time_limits if is_here else (None, None),
+        THIS_WORKER.get(app).time_limits if is_here else (None, None),
         (setting(app, "task_time_limit"), setting(app, "task_soft_time_limit")),
     )
     for limits_of_one_kind in zip(*sources, strict=False):
@@ -54,7 +54,7 @@ def allowed_time(task: Any, of_call: TimeLimits | None = None, is_here: bool = T
 def allowed_hold(app: Any, key: str, holder: Holder) -> float:
     """Seconds for which this holder should have its lock at most, whichever task it is."""
     tasks = _tasks_sharing(app, key)
-    is_here = holder.worker == app_state(app).worker_name
+    is_here = holder.worker == THIS_WORKER.get(app).name
     times = [allowed_time(task, is_here=is_here) for task in tasks]
     # No time limit applies to a manual lock, or to a workflow as a whole.
     if not (tasks and holder.task_id) or _has_workflow(tasks):

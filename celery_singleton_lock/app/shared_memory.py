@@ -11,7 +11,7 @@ from zlib import crc32
 
 from ..locking.keys import BUCKETS
 from ..locking.stores.terms import secret_in
-from ..state import app_state
+from ..state import StateKey
 
 
 class Status(ctypes.Structure):
@@ -143,9 +143,5 @@ class SharedMemory:
         self.status = Status.from_buffer(block, self.BYTES - ctypes.sizeof(Status))
 
 
-def shared_memory(app: Any) -> SharedMemory:
-    """The shared memory of an app; made at first use."""
-    found = app_state(app).shared_memory
-    if not found:
-        found.append(SharedMemory())
-    return found[0]
+#: Of an app.
+SHARED_MEMORY = StateKey(SharedMemory)

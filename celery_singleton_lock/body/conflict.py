@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from ..app.overdue import warn_if_overdue
 from ..callers.outcomes import fail_downstream, prepare_skip
@@ -36,7 +36,7 @@ from ..options.policies import (
     policy_name,
     requeue_delay,
 )
-from ..state import TimedOutWait, task_state
+from ..state import StateKey
 from .conflict_log import log_conflict
 from .paused import first_equal_call
 from .requeue import requeue
@@ -51,6 +51,18 @@ MAX_BLOCKING_WAIT = 1.0
 CLOSE_RACE = 0.1
 #: With ``lock_limit``, how many holders' results are read to see whether one has finished.
 MAX_HOLDERS_CHECKED = 100
+
+
+class _TimedOutWait(NamedTuple):
+    """A call that waited briefly for a holder to release its lock, which the holder did not do."""
+
+    parent_id: str | None = None
+    published_at: float = 0.0
+    holder_fencing_token: int | None = None
+
+
+#: Of a task. Calls that are like this one do not wait.
+_LAST_TIMED_OUT = StateKey(_TimedOutWait)
 
 
 class ConflictHooks:
@@ -215,9 +227,10 @@ class ConflictHandler:
                 break
         if not answer.is_acquired and time.monotonic() >= give_up_at:
             run = self._run
-            task_state(run.task).timed_out_wait = TimedOutWait(
+            wait = _TimedOutWait(
                 run.parents[0], run.delivery.published_at, answer.holder.fencing_token
             )
+            _LAST_TIMED_OUT.set(run.task, wait)
         return answer
 
     def _wait_for_last_attempt(self) -> None:
@@ -411,17 +424,17 @@ class ConflictHandler:
         if holder.task_id == run.waiting.joined:
             return False  # this run waits for the holder's outcome, and not for the lock
         parent_id, _ = run.parents
-        last_parent_id, last_published_at, last_token = task_state(run.task).timed_out_wait
+        last = _LAST_TIMED_OUT.get(run.task)
         if parent_id is not None and holder.task_id == str(parent_id):
             # A parent that sends a call is usually about to end, as in a chain. But it may also
             # send thousands of calls and keep running. Once one of them has timed out waiting for
             # it, those that it sent at the same moment don't wait.
             is_same_burst = (
-                0 < run.delivery.published_at < last_published_at + MAX_BLOCKING_WAIT / 2
+                0 < run.delivery.published_at < last.published_at + MAX_BLOCKING_WAIT / 2
             )
-            if not (last_parent_id == parent_id and is_same_burst):
+            if not (last.parent_id == parent_id and is_same_burst):
                 return True
-        if run.options.is_workflow and last_token == holder.fencing_token:
+        if run.options.is_workflow and last.holder_fencing_token == holder.fencing_token:
             return False  # a workflow holds its lock long after its first task has stored a result
         return policy != "wait" and is_finished(run.task, holder.task_id)
 

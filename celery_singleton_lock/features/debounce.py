@@ -36,7 +36,7 @@ from ..options.policies import Superseded
 from ..options.registry import Feature
 from ..options.signatures import first_name
 from ..publishing.reservations import Call, seconds_to_expiry
-from ..state import task_state
+from ..state import StateKey
 from .rerun import Rerun, continue_on_arrival, key_in_main_process, send_callers_key
 
 if TYPE_CHECKING:
@@ -56,6 +56,9 @@ _SENT_BY_NAME = (
 _EXPIRES = (
     "it could expire after replacing older calls, and then none of them would run. Remove expires"
 )
+
+#: Of a task: the reasons for not debouncing a call that were logged.
+_LOGGED_REASONS = StateKey[set[str]](set)
 
 
 class Debounced(Superseded):
@@ -142,7 +145,7 @@ class Debounce(Rerun, ReceiveHooks):
 
 
 def _log_once(task: Any, why: str) -> None:
-    logged = task_state(task).warned
+    logged = _LOGGED_REASONS.get(task)
     if why not in logged:
         logged.add(why)
         logger.warning("A call of task %s is not debounced, because %s", task.name, why)

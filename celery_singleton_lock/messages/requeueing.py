@@ -30,7 +30,7 @@ from kombu.utils.json import dumps
 from ..app.events import log_fields
 from ..escaping import get_logger, task_id_str
 from ..internals import PUT, priority_list, wrapped
-from ..state import app_state
+from ..state import StateKey
 from . import other_brokers
 from .broker import DELIVERY_COUNT_HEADERS, redis_client, written_together
 from .delivery import Delivery
@@ -76,6 +76,9 @@ _NO_HEADERS = _SET_PER_PUBLISH | frozenset(
         "utc",
     )
 )
+
+#: Of an app: queue that has just refused a message → until when it is not tried, and what to raise.
+_REFUSING_QUEUES: StateKey[dict[str, tuple[float, type[RequeueError]]]] = StateKey(dict)
 
 
 class RequeueError(Exception):
@@ -127,7 +130,7 @@ def send(
     """
     if not delivery.can_requeue:
         raise RequeueError("the broker cannot deliver a message to this task's queue alone")
-    untried = app_state(app).refusing_queues
+    untried = _REFUSING_QUEUES.get(app)
     until, error_class = untried.get(delivery.queue, (0.0, RequeueError))
     if until > time.monotonic() and not is_last:
         raise error_class(f"a recent attempt to requeue to queue {delivery.queue} failed")

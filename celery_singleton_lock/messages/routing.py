@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from kombu.common import Broadcast
 
 from ..internals import consumer_tags
-from ..state import consumer_state
+from ..state import StateKey
 from .broker import delivery_limit, has_one_active_consumer
 from .other_brokers import can_address_one_queue
 
@@ -26,6 +26,12 @@ class Source(NamedTuple):
     is_alone: bool = False
     can_be_parked: bool = False
     limit: int | None = None
+
+
+#: Of a consumer: queue name → the queue, the app's queues, their number, and the result.
+_SOURCES = StateKey[dict[str, tuple[Any, Any, int, Source]]](dict)
+#: Of a consumer: kombu's consumer for the current connection, and its :func:`old_consumer_tags`.
+_OLD_TAGS = StateKey[tuple[Any, dict[str, str]]](lambda: (None, {}))
 
 
 class _Binding(NamedTuple):
@@ -58,10 +64,11 @@ def source_queue(consumer: Any, info: Mapping[str, Any]) -> Any:
 
 def old_consumer_tags(consumer: Any) -> dict[str, str]:
     """Queue name → the consumer tag that it had before. Messages may be on their way to that."""
-    state = consumer_state(consumer)
-    if state.old_tags is None or state.old_tags[0] is not consumer.task_consumer:
-        state.old_tags = consumer.task_consumer, {}
-    return state.old_tags[1]
+    task_consumer, tags = _OLD_TAGS.get(consumer)
+    if task_consumer is not consumer.task_consumer:
+        tags = {}
+        _OLD_TAGS.set(consumer, (consumer.task_consumer, tags))
+    return tags
 
 
 def _may_bring(queue: Any, info: Mapping[str, Any]) -> bool:
@@ -91,7 +98,7 @@ def message_source(consumer: Any, queue: Any, is_amqp: bool) -> Source:
     """
     if queue is None or not queue.name:
         return Source()
-    cache = consumer_state(consumer).sources
+    cache = _SOURCES.get(consumer)
     if queue.name in cache:
         known, queues, count, source = cache[queue.name]
         if known is queue and len(queues) == count:

@@ -20,7 +20,7 @@ from ..locking.binding import Parameters
 from ..locking.keys import LockArgs, call_digest, call_key, key_digest, key_with_headers
 from ..locking.stores.base import UNSTORED, UNSURE
 from ..locking.stores.terms import UNLIMITED, Terms
-from ..state import app_state
+from ..state import StateKey
 from .combinations import describe_contradiction
 from .limits import LONGEST as LONGEST
 from .limits import as_count, parse_rates, read_duration
@@ -34,6 +34,9 @@ SCOPES = ["one_running", "one_queued_one_running", "one_in_total"]
 _ON, _OFF = (1, "true", "yes", "on"), (0, "false", "no", "off")
 
 Hooks = TypeVar("Hooks")
+
+#: Of an app: setting → a fingerprint of the changed settings, and its value at that time.
+_CACHED_SETTINGS = StateKey[dict[str, tuple[object, Any]]](dict)
 
 
 class TermsHooks:
@@ -251,7 +254,7 @@ def setting(app: Any, name: str) -> Any:
         return own_setting(app, name) if name in SETTINGS else app.conf.get(name)
     changes = settings_changes(app)
     version = changes.get(name), changes.get(name.upper()), id(changes), len(changes)
-    cache = app_state(app).settings
+    cache = _CACHED_SETTINGS.get(app)
     known = cache.get(name)
     if known is None or known[0] != version:
         value = own_setting(app, name) if name in SETTINGS else app.conf.get(name)

@@ -40,7 +40,7 @@ from ..messages.headers import ALSO_RESERVED, RESERVED
 from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
 from ..options.names import DEDUPLICATING_SCOPES
 from ..signals import lock_refused
-from ..state import app_state
+from .in_tests import TIMETABLE
 from .unsent import can_deduplicate, if_failed, if_held_back, stop_deduplicating
 
 logger = get_logger(__name__)
@@ -180,7 +180,7 @@ def is_settled_at_start(message: Mapping[str, Any]) -> bool:
 
 def _can_reserve(app: Any) -> bool:
     """Whether calls wait in a queue, for a worker that has this store and frees the reservation."""
-    timetable = app_state(app).timetable
+    timetable = TIMETABLE.get(app)
     if timetable and timetable.is_queueing:  # only in a user's tests
         return True
     if setting(app, "task_always_eager"):
@@ -434,7 +434,7 @@ def _first_result(task: Any, options: LockOptions, key: str, holder: Holder) -> 
         holder,
         extra=log_fields(task.name, "", key),
     )
-    timetable = app_state(task.app).timetable  # only in a user's tests
+    timetable = TIMETABLE.get(task.app)  # only in a user's tests
     eager_result = timetable and timetable.shared_result(holder.task_id)
     result = cast(SingletonResult, eager_result or task.AsyncResult(holder.task_id))
     result.is_duplicate, result.holder = True, holder

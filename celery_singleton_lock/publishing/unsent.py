@@ -17,13 +17,16 @@ from celery.signals import after_task_publish
 from ..escaping import get_logger, task_id_str
 from ..internals import is_of_package, mentions
 from ..options.lock_options import setting
-from ..state import task_state
+from ..state import StateKey
 
 logger = get_logger(__name__)
 
 _PACKAGE = __name__.partition(".")[0]
 #: The task ids of the calls that another base class has been given, and has not published so far.
 _unsent: set[str] = set()
+
+#: Of a task: whether another base class holds its calls back, so that none can be deduplicated.
+_PUBLISHES_LATER = StateKey(bool)
 
 
 @contextmanager
@@ -74,7 +77,7 @@ def can_deduplicate(task: Any) -> bool:
         # Django's way shows in the code. Any other shows with the first call that is passed on.
         if mentions(method, "on_commit"):
             stop_deduplicating(task)
-    return not task_state(task).publishes_later
+    return not _PUBLISHES_LATER.get(task)
 
 
 def stop_deduplicating(task: Any) -> None:
@@ -82,9 +85,8 @@ def stop_deduplicating(task: Any) -> None:
 
     That is not needed if all other base classes have had their say before a call is reserved.
     """
-    state = task_state(task)
-    if _other_methods(task.__class__, only_later=True) and not state.publishes_later:
-        state.publishes_later = True
+    if _other_methods(task.__class__, only_later=True) and not _PUBLISHES_LATER.get(task):
+        _PUBLISHES_LATER.set(task, True)
         logger.warning(
             "Calls of task %s are not deduplicated, because the apply_async() of another base "
             "class publishes them later, for example on commit, or not at all. List that class "

@@ -22,7 +22,7 @@ from ..locking.stores.memory import MemoryStore
 from ..manual_lock import Lock, acquire_as_run
 from ..options.lock_options import is_enabled, own_setting, settings_changes
 from ..options.names import ATTRIBUTES, SETTINGS, hint, setting_name
-from ..state import app_state
+from ..publishing.in_tests import TIMETABLE
 from .timetable import Timetable
 
 #: The settings that say which store an app has.
@@ -53,7 +53,8 @@ def fresh_locks(app: Any, longest_wait: float | timedelta = 5.0) -> Iterator[Non
         # new one.
         store = cast(MemoryStore, AppLocks.of(app).store)
         store.lose_data()
-        with patch.object(app_state(app), "timetable", Timetable(store)) as timetable:
+        timetable = Timetable(store)
+        with TIMETABLE.replaced(app, timetable):
             try:
                 yield
             finally:
@@ -164,8 +165,8 @@ def queued(app: Any) -> Iterator[None]:
         ConfigurationError: The block is not inside :func:`fresh_locks`, or locks are turned off.
     """
     _check_enabled(app)
-    timetable = app_state(app).timetable
-    if timetable is None:
+    timetable = TIMETABLE.get(app)
+    if not isinstance(timetable, Timetable):
         raise ConfigurationError(
             "queued() only works with locks in memory. Use the singleton_locks fixture or "
             "fresh_locks()"
@@ -221,9 +222,13 @@ def let_time_pass(app: Any, seconds: float | timedelta) -> None:
             f"let_time_pass() only works with locks in memory, not in {store}. Use the "
             "singleton_locks fixture or fresh_locks()"
         )
-    timetable = app_state(app).timetable
-    let_pass = timetable.let_pass if timetable and timetable.store is store else store.grow_older
-    let_pass(seconds.total_seconds() if isinstance(seconds, timedelta) else seconds)
+    if isinstance(seconds, timedelta):
+        seconds = seconds.total_seconds()
+    timetable = TIMETABLE.get(app)
+    if isinstance(timetable, Timetable) and timetable.store is store:
+        timetable.let_pass(seconds)
+    else:
+        store.grow_older(seconds)
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from celery import bootsteps
 from ..app.locks import AppLocks
 from ..messages.requeueing import RequeueError, log_lost_run, send
 from ..options.lock_options import is_enabled
-from ..state import consumer_state
+from ..state import StateKey
 from .waiting.parking import MOST_PARKED
 from .waiting.step import ParkingStep
 
@@ -118,6 +118,10 @@ class LocalRedelivery:
             tried.add(delivery.queue)
 
 
+#: Of a consumer.
+_REDELIVERY = StateKey[LocalRedelivery | None](lambda: None)
+
+
 def _message_headers(message: Any) -> dict[str, Any]:
     """The dict with a message's headers, to change in place. In protocol 1, that is its body."""
     headers: dict[str, Any] = message.headers if "task" in message.headers else message.payload
@@ -151,7 +155,8 @@ class LocalRedeliveryStep(bootsteps.StartStopStep):
         """At each connection, redeliver the runs that could not be requeued."""
         redelivery = get_redelivery(consumer)
         if redelivery is None:
-            redelivery = consumer_state(consumer).redelivery = LocalRedelivery(consumer)
+            redelivery = LocalRedelivery(consumer)
+            _REDELIVERY.set(consumer, redelivery)
         redelivery.connect()
 
     def shutdown(self, consumer: Any) -> None:
@@ -172,4 +177,4 @@ def is_connected(message: Any, consumer: Any) -> bool:
 
 def get_redelivery(consumer: Any) -> LocalRedelivery | None:
     """The :class:`LocalRedelivery` of this consumer; ``None`` if it has none."""
-    return consumer_state(consumer).redelivery if consumer else None
+    return _REDELIVERY.get(consumer) if consumer else None

@@ -9,11 +9,11 @@ from typing import Any
 from celery import bootsteps
 
 from ..app.background import BackgroundJobs
+from ..app.this_worker import THIS_WORKER, call_in_spawned_children
 from ..escaping import get_logger
 from ..forks import without_forks
 from ..options.lock_options import is_enabled
 from ..signals import LockEvent, lease_lost, lock_refused
-from ..state import app_state
 
 logger = get_logger(__name__)
 
@@ -35,12 +35,12 @@ class Monitoring(bootsteps.StartStopStep):
     def create(self, worker: Any) -> None:
         """Connect to the signals before the pool starts, so that its processes inherit that."""
         self._sender = _Sender(worker.app, worker.hostname, weak=True)  # it ends with the worker
-        app_state(worker.app).child_setup.add(f"{__name__}:send_from_spawned_child")
+        call_in_spawned_children(worker.app, send_from_spawned_child)
 
 
 def send_from_spawned_child(app: Any) -> None:
     """Send the events of this process for as long as it lives."""
-    _Sender(app, app_state(app).worker_name, weak=False)
+    _Sender(app, THIS_WORKER.get(app).name, weak=False)
 
 
 class _Sender:

@@ -27,7 +27,7 @@ from ..locking.keys import recently_revoked_key, revoked_key
 from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..locking.stores.terms import arrival_of
 from ..options.lock_options import is_enabled
-from ..state import consumer_state
+from ..state import StateKey
 from .store_check import is_outage
 from .waiting.overflow import has_waiting_tasks
 
@@ -189,6 +189,15 @@ class RevokeRecord:
             self._is_exchanging = False
 
 
+#: Of a consumer.
+_REVOKE_RECORD = StateKey[RevokeRecord | None](lambda: None)
+
+
+def get_revoke_record(consumer: Any) -> RevokeRecord | None:
+    """The record of this consumer; ``None`` if its lock store cannot keep one."""
+    return _REVOKE_RECORD.get(consumer) if consumer else None
+
+
 class RevokeRecordStep(bootsteps.StartStopStep):
     """Gives Celery's consumer a :class:`RevokeRecord`, unless the lock store is a user's own."""
 
@@ -201,11 +210,11 @@ class RevokeRecordStep(bootsteps.StartStopStep):
 
     def start(self, consumer: Any) -> None:
         """Read the record at each connection, before the first message comes."""
-        state = consumer_state(consumer)
         if isinstance(AppLocks.of(consumer.app).store, RunsOperations):
             has_backlogs = has_waiting_tasks(consumer.app)
-            state.revoke_record = state.revoke_record or RevokeRecord(consumer, has_backlogs)
-            state.revoke_record.on_connection()
+            record = get_revoke_record(consumer) or RevokeRecord(consumer, has_backlogs)
+            _REVOKE_RECORD.set(consumer, record)
+            record.on_connection()
 
 
 # --- in the store ---

@@ -13,9 +13,9 @@ from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from ..messages.delivery import running_consumer
-from ..state import consumer_state
 from .databases import reopen_dropped_connections
 from .received import all_received, received, show_running_to_celery
+from .revoke_record import get_revoke_record
 from .waiting.parking import get_parking
 
 
@@ -79,7 +79,7 @@ def _with_cleanup(
         reopen_dropped_connections()  # Celery stores REVOKED
         show_running_to_celery()
         answer = command(state, *args, **kwargs)
-        if revoked is _revoked_by_id and (record := consumer_state(state.consumer).revoke_record):
+        if revoked is _revoked_by_id and (record := get_revoke_record(state.consumer)):
             record.add(maybe_list(kwargs.get("task_id")) or ())
         for request in revoked(**kwargs):
             request.give_up()

@@ -14,12 +14,11 @@ from typing import Any
 import billiard
 from celery.signals import worker_process_init
 
-from ..app.shared_memory import SharedMemory, shared_memory
-from ..state import app_state, share_state_with_twins
+from ..app.locks import CACHED_LOCKS
+from ..app.shared_memory import SHARED_MEMORY, SharedMemory
+from ..app.this_worker import THIS_WORKER, ThisWorker
+from ..state import share_state_with_twins
 from .pools import has_child_processes
-
-#: The fields of ``AppState`` that are passed on as they are.
-_INHERITED = "worker_name", "worker_time_limits", "typed_name", "unsent_ends", "child_setup"
 
 
 def is_spawning(worker: Any) -> bool:
@@ -44,21 +43,19 @@ class _AppWithState:
 
         self._app = app
         self._arena = Arena(SharedMemory.BYTES)
-        shared_memory(app).use(self._arena.buffer)
+        SHARED_MEMORY.get(app).use(self._arena.buffer)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        state = app_state(self._app)
-        fields = {name: getattr(state, name) for name in _INHERITED}
         address = b""
         with suppress(Exception):  # it may contain any object of the user's
-            address = pickle.dumps(state.address)
-        return _inherit, (self._app, self._arena, fields, address)
+            address = pickle.dumps(CACHED_LOCKS.get(self._app).address)
+        return _inherit, (self._app, self._arena, THIS_WORKER.get(self._app), address)
 
 
-def _inherit(app: Any, arena: Any, fields: dict[str, Any], address: bytes) -> Any:
+def _inherit(app: Any, arena: Any, this_worker: ThisWorker, address: bytes) -> Any:
     """In the child, before Celery imports the tasks."""
-    vars(app_state(app)).update(fields)
-    shared_memory(app).use(arena.buffer)
+    THIS_WORKER.set(app, this_worker)
+    SHARED_MEMORY.get(app).use(arena.buffer)
     share_state_with_twins(app)
     worker_process_init.connect(partial(_set_up, app, address), weak=False)
     return app
@@ -66,8 +63,8 @@ def _inherit(app: Any, arena: Any, fields: dict[str, Any], address: bytes) -> An
 
 def _set_up(app: Any, address: bytes, **_: Any) -> None:
     """In the child, once the user's modules can be imported."""
-    state = app_state(app)
+    cached = CACHED_LOCKS.get(app)
     with suppress(Exception):  # then this process finds the address by itself
-        state.address = state.address or pickle.loads(address)
-    for name in state.child_setup:
-        resolve_name(name)(app)
+        cached.address = cached.address or pickle.loads(address)
+    for name, args in THIS_WORKER.get(app).child_setup.items():
+        resolve_name(name)(app, *args)

@@ -12,14 +12,14 @@ from celery.exceptions import CeleryCommandException
 from celery.worker import state
 
 from ..app.commands import app_name
-from ..app.shared_memory import shared_memory
+from ..app.shared_memory import SHARED_MEMORY
+from ..app.this_worker import THIS_WORKER
 from ..compatibility import explain, missing
 from ..errors import ConfigurationError, SingletonError
 from ..escaping import get_logger
 from ..internals import keep_if_sent_to_child
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import is_enabled
-from ..state import app_state
 from .pools import pool_name
 from .request import SingletonRequest
 from .spawning import is_spawning, pass_state_to_children
@@ -63,7 +63,7 @@ class StoreCheck(bootsteps.StartStopStep):
         if is_spawning(worker):
             _check_names("spawn")
             pass_state_to_children(worker)
-        shared_memory(worker.app).status.is_stopping = False
+        SHARED_MEMORY.get(worker.app).status.is_stopping = False
         try:
             if not check_now(worker):
                 worker.steps.insert(0, BrokerWait(worker))
@@ -76,7 +76,7 @@ class StoreCheck(bootsteps.StartStopStep):
 
     def start(self, worker: Any) -> None:
         """Once the pool has started: if the store was down, keep testing it in a thread."""
-        if shared_memory(worker.app).status.is_unchecked:
+        if SHARED_MEMORY.get(worker.app).status.is_unchecked:
             check_later(worker.app)
 
     def close(self, _worker: Any) -> None:
@@ -87,17 +87,17 @@ class StoreCheck(bootsteps.StartStopStep):
 
     def stop(self, worker: Any) -> None:
         """Notify the runs that wait in their slots that the worker stops."""
-        shared_memory(worker.app).status.is_stopping = True
+        SHARED_MEMORY.get(worker.app).status.is_stopping = True
 
     terminate = stop
 
 
 def _note_command_line(worker: Any) -> None:
     """Keep what warnings about overdue holders need, before the pool's processes are forked."""
-    remembered = app_state(worker.app)
-    remembered.worker_name = worker.hostname
-    remembered.worker_time_limits = worker.time_limit, worker.soft_time_limit
-    remembered.typed_name = app_name(worker.app)
+    this_worker = THIS_WORKER.get(worker.app)
+    this_worker.name = worker.hostname
+    this_worker.time_limits = worker.time_limit, worker.soft_time_limit
+    this_worker.app_name = app_name(worker.app)
 
 
 def _conditions(worker: Any) -> Iterator[str]:

@@ -8,7 +8,7 @@ import click
 import pytest
 
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.state import app_state
+from celery_singleton_lock.app.this_worker import THIS_WORKER
 from scope_fleet import dies
 from stopped_stores import show_everywhere
 
@@ -109,9 +109,9 @@ def test_which_limit_counts(
     new_office, warnings_after, scope, of_app, of_worker, of_task, of_call, allowed
 ):
     office = new_office(of_app, lock_scope=scope, **of_task)
-    app_state(office.app).worker_time_limits = of_worker, None
+    THIS_WORKER.get(office.app).time_limits = of_worker, None
     hang(office)
-    app_state(office.app).worker_name = office.buy.holder("gig", 1).worker
+    THIS_WORKER.get(office.app).name = office.buy.holder("gig", 1).worker
 
     assert warnings_after(office, allowed, **of_call) == []
     assert len(warnings_after(office, 2, **of_call)) == 1
@@ -119,7 +119,7 @@ def test_which_limit_counts(
 
 def test_the_time_limit_of_this_worker_does_not_apply_to_another(new_office, warnings_after):
     office = new_office()
-    app_state(office.app).worker_time_limits = 60, None
+    THIS_WORKER.get(office.app).time_limits = 60, None
     hang(office)
 
     assert warnings_after(office, HOUR) == []

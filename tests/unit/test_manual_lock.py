@@ -30,7 +30,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking import renewal
 from celery_singleton_lock.options import parsing
 from celery_singleton_lock.options.lock_options import is_enabled
-from celery_singleton_lock.state import app_state
+from celery_singleton_lock.options.parsing import _MANUAL_LOCKS
 from waiting import DEADLINE, wait_until
 
 
@@ -455,7 +455,7 @@ def test_the_cache_of_lock_names_is_bounded(app, monkeypatch):
     for number in range(23):
         lock(app, f"order {number}")
 
-    _, remembered = app_state(app).manual_locks
+    _, remembered = _MANUAL_LOCKS.get(app)
     assert len(remembered) <= 5
 
 

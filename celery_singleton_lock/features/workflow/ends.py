@@ -21,6 +21,7 @@ from celery.signals import worker_shutdown
 
 from ...app.events import emit
 from ...app.locks import AppLocks
+from ...app.this_worker import call_in_spawned_children
 from ...errors import StoreError
 from ...escaping import get_logger
 from ...forks import without_forks
@@ -32,7 +33,7 @@ from ...mutexes import new_mutex
 from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
 from ...signals import lock_released
-from ...state import app_state
+from ...state import StateKey
 from .header import is_text, parse_workflow
 
 logger = get_logger(__name__)
@@ -44,6 +45,9 @@ LONGEST_WAIT = 5.0
 #: How many published messages one report names on its way, and the bytes that it may take then.
 _NAMED_AT_ONCE, _LARGEST = 20, 2**17
 _EVENTS = "renew", "end", "put_off", "leave"
+
+#: Of an app in a worker: the id of its main process, and the socket by which children reach that.
+_MAIN_PROCESS = StateKey[tuple[int, socket.socket | None]](lambda: (0, None))
 
 
 def send_reports(app: Any, reports: Sequence[Report]) -> Answer:
@@ -86,7 +90,7 @@ class UnsentEnds:
 
     def add(self, app: Any, reports: Sequence[Report]) -> None:
         """Have these reports sent in their order: by the main process, if this is its child."""
-        main_pid, to_main = app_state(app).unsent_ends or (os.getpid(), None)
+        main_pid, to_main = _MAIN_PROCESS.get(app)
         if to_main and main_pid != os.getpid():
             with suppress(OSError):
                 to_main.settimeout(LONGEST_WAIT)  # a spawned child gets the socket without it
@@ -152,7 +156,8 @@ def _read_children(app: Any) -> Callable[[], None]:
     to_main.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * _LARGEST)
     from_children.settimeout(None)
     to_main.settimeout(LONGEST_WAIT)
-    app_state(app).unsent_ends = os.getpid(), to_main
+    _note_main_process(app, os.getpid(), to_main)
+    call_in_spawned_children(app, _note_main_process, os.getpid(), to_main)
 
     def read() -> None:
         with from_children, to_main:
@@ -166,6 +171,10 @@ def _read_children(app: Any) -> Callable[[], None]:
     reader = threading.Thread(target=read, name="singleton-ends", daemon=True)
     reader.start()
     return stop
+
+
+def _note_main_process(app: Any, pid: int, to_main: socket.socket) -> None:
+    _MAIN_PROCESS.set(app, (pid, to_main))
 
 
 def receive_ends(app: Any, message: Any, _: Any, acknowledge: Any, *__: Any) -> None:

@@ -12,9 +12,10 @@ from celery.app.trace import build_tracer
 from kombu.utils.imports import symbol_by_name
 
 from ...app.locks import AppLocks
+from ...app.this_worker import THIS_WORKER, call_in_spawned_children
 from ...escaping import get_logger
 from ...options.lock_options import is_enabled
-from ...state import app_state, task_state
+from ...state import StateKey
 from ...worker.pools import has_child_processes
 from ...worker.received import received
 from ...worker.request_class import combined_request
@@ -30,6 +31,9 @@ from .wrapping import wrap_all
 
 logger = get_logger(__name__)
 
+#: Of a task.
+_HAS_WARNED_OF_STRATEGY = StateKey(bool)
+
 
 class WrappingStep(bootsteps.StartStopStep):
     """Prepares the tasks and the main process for steps, before the pool forks."""
@@ -40,14 +44,14 @@ class WrappingStep(bootsteps.StartStopStep):
         watch_publishes_last()
         if is_enabled(worker.app):
             collect_ends(worker, has_child_processes(worker))
-            app_state(worker.app).child_setup.add(f"{__name__}:wrap_in_spawned_child")
+            call_in_spawned_children(worker.app, wrap_in_spawned_child)
 
 
 def wrap_in_spawned_child(app: Any) -> None:
     """A child that was not forked has imported the tasks anew."""
     wrap_all(app)
     watch_publishes_last()
-    hostname = app_state(app).worker_name
+    hostname = THIS_WORKER.get(app).name
     for name, task in app.tasks.items():
         task.__trace__ = build_tracer(name, task, app.loader, hostname=hostname, app=task.app)
 
@@ -109,8 +113,8 @@ def _unless_batched(
             if request := received(message.headers.get("id")):
                 request.stop_waiting()
             end_on_arrival(task.app, message)
-            if "strategy" not in task_state(task).warned:
-                task_state(task).warned.add("strategy")
+            if not _HAS_WARNED_OF_STRATEGY.get(task):
+                _HAS_WARNED_OF_STRATEGY.set(task, True)
                 logger.warning(
                     "Task %s cannot be a step of a workflow, because its own Strategy runs its "
                     "calls, as in celery-batches. The workflow may release its lock before they "

@@ -18,8 +18,7 @@ from typing import Any
 from amqp import spec
 from amqp.exceptions import ConsumerCancelled
 
-from ...state import consumer_state
-from ..brokers.limits import note_cancel
+from ..brokers.limits import BROKER_LIMITS, note_cancel
 from ..brokers.prefetch import set_quota
 
 #: How many of a connection's channels are left for Celery, and for the app's own consumers.
@@ -47,7 +46,7 @@ class Channels:
     """
 
     def __init__(self, consumer: Any) -> None:
-        self._consumer, self._limits = consumer, consumer_state(consumer).limits
+        self._consumer, self._limits = consumer, BROKER_LIMITS.get(consumer)
         self._connection = consumer.connection.connection  # py-amqp's
         channels = self._limits.channels or max(1, self._connection.channel_max - OTHER_CHANNELS)
         self.most: int = channels * self._limits.consumers_per_channel

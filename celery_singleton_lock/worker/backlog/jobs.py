@@ -13,12 +13,15 @@ from ...app.background import BackgroundJobs, job_name
 from ...forks import without_forks
 from ...locking.stores.refusals import Refusals, is_denied_by_amqp
 from ...mutexes import new_mutex
-from ...state import consumer_state
+from ...state import StateKey
 from ..brokers.base import BacklogRefusedError
 from . import open_broker
 
 #: Seconds for which the main loop may work on backlogs in one go.
 BLOCKS_FOR = 0.2
+
+#: Of a consumer: the thread that calls the broker, and outlasts the connection.
+_THREAD = StateKey(BackgroundJobs)
 
 
 class BrokerJobs:
@@ -50,8 +53,7 @@ class BrokerJobs:
         self.undisturbed: AbstractContextManager[Any] = (
             nullcontext() if self.broker.needs_thread else new_mutex()
         )
-        state = consumer_state(consumer)  # the thread outlasts the connection
-        self._thread = state.broker_jobs = state.broker_jobs or BackgroundJobs()
+        self._thread = _THREAD.get(consumer)
         #: What the main loop has to do because a job has ended.
         self._results: deque[Callable[[], None]] = deque()
         self._stop_by: float | None = None

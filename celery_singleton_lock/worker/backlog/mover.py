@@ -15,7 +15,7 @@ from typing import Any, Literal
 from ...escaping import get_logger
 from ...messages.requeueing import UNTRIED_FOR
 from ...options.names import setting_name
-from ...state import consumer_state
+from ...state import StateKey
 from ..brokers.base import MOVED_AT_ONCE, Backlog, BacklogRefusedError, Call, body_size, first_step
 from ..brokers.prefetch import FLOOD_QUOTA
 from .fetcher import Fetcher
@@ -34,6 +34,9 @@ LONGEST_BACKOFF = 300.0
 ROUND_PER_SECOND, ROUND_AT_ONCE = 100, 20
 #: Likewise for their bytes. A large call then stays for about a second, and can get its lock.
 ROUND_BYTES_PER_SECOND = 10_000_000
+
+#: Of a consumer: the queues that it has warned of.
+_WARNED_QUEUES = StateKey[set[str]](set)
 
 
 class Mover:
@@ -74,8 +77,7 @@ class Mover:
         self._refusal = ""
         #: Before when no backlog may be created.
         self._none_new_before = 0.0
-        #: The queues that the worker has warned of. That outlasts the connection.
-        self._warned = consumer_state(consumer).warned
+        self._warned = _WARNED_QUEUES.get(consumer)
         self._is_moving = self._is_sweeping = False
         self._look_every = POLL_INTERVAL
         self.fetcher = Fetcher(consumer, self.jobs, most_fetched, self._fetchable, give_back)

@@ -32,7 +32,6 @@ from ...messages.delivery import Delivery, note_queue
 from ...messages.headers import Waiting
 from ...messages.requeueing import LONGEST_PUBLISH, publish_together, raise_blocked
 from ...options.parsing import max_backlogs
-from ...state import consumer_state
 from ..brokers.base import (
     FETCHED_FROM,
     MOVED_AT_ONCE,
@@ -43,7 +42,7 @@ from ..brokers.base import (
     OnCall,
     body_size,
 )
-from ..brokers.limits import BACKLOG, TIMEOUT_ARGUMENT, declared_ack_timeout
+from ..brokers.limits import BACKLOG, BROKER_LIMITS, TIMEOUT_ARGUMENT, declared_ack_timeout
 from ..brokers.prefetch import FLOOD_QUOTA
 from .channels import Channels
 from .record import IN_USE_FOR, BacklogRecord
@@ -99,7 +98,7 @@ def _was_rejected_in_backlog(message: Any) -> bool:
 def _task_handler(consumer: Any) -> Callable[[Any], Any]:
     """Celery's ``create_task_handler``, whose handler does not run a rejected message again."""
     handle = type(consumer).create_task_handler(consumer)
-    arrivals = consumer_state(consumer).limits.arrivals
+    arrivals = BROKER_LIMITS.get(consumer).arrivals
     arrivals.clear()  # those of the last connection
 
     def on_message(message: Any) -> Any:
@@ -408,7 +407,7 @@ class RabbitMQ(Broker):
         """Those that give the calls from a backlog the consumer timeout of their own queue."""
         declared = queue_named(self._consumer.task_consumer, queue)
         kind, timeout = self._inherited[queue].get("x-queue-type"), declared_ack_timeout(declared)
-        is_classic_by_default = consumer_state(self._consumer).limits.is_classic_by_default
+        is_classic_by_default = BROKER_LIMITS.get(self._consumer).is_classic_by_default
         is_classic = kind == "classic" if kind else is_classic_by_default  # those refuse it
         return {TIMEOUT_ARGUMENT: timeout} if timeout and not is_classic else {}
 

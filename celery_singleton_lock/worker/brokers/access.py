@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from ...state import app_state
+from ...state import StateKey
 from ..startup_warnings import tasks_that_lock
 
 #: Seconds that the broker has for each answer.
@@ -19,6 +19,9 @@ TIMEOUT_OPTIONS = {
     "redis": ("socket_timeout", "socket_connect_timeout"),
     "py-amqp": ("read_timeout", "write_timeout"),
 }
+
+#: Of an app: until when its broker is not asked, by the monotonic clock.
+_SPARED_UNTIL = StateKey(float)
 
 
 def default_queue(app: Any, task_name: str) -> str:
@@ -62,9 +65,9 @@ def impatient_connection(app: Any) -> Iterator[Any]:
 
 def spare_broker(app: Any) -> None:
     """Note that the broker has failed, so that it is not asked again for a while."""
-    app_state(app).broker_spared_until = time.monotonic() + SPARED_FOR
+    _SPARED_UNTIL.set(app, time.monotonic() + SPARED_FOR)
 
 
 def is_broker_spared(app: Any) -> bool:
     """Whether the broker has failed a moment ago."""
-    return time.monotonic() < app_state(app).broker_spared_until
+    return time.monotonic() < _SPARED_UNTIL.get(app)

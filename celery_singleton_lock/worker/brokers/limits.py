@@ -10,15 +10,17 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from amqp.exceptions import ConsumerCancelled
 
 from ...escaping import get_logger
 from ...internals import consumer_tags
 from ...messages.broker import server_version
-from ...state import consumer_state
+from ...state import StateKey
 
 logger = get_logger(__name__)
 
@@ -42,6 +44,27 @@ _CHANNELS = re.compile("number of channels opened")
 _UNACKNOWLEDGED = re.compile(r"Too many unacked messages \(max (\d+)\)")
 
 
+@dataclass
+class BrokerLimits:
+    """What a worker knows of the limits of its RabbitMQ."""
+
+    #: The ``consumer_timeout`` in seconds, once the worker has exceeded it.
+    ack_timeout: float | None = None
+    #: Each message that is in this process → when it came, by the monotonic clock.
+    arrivals: WeakKeyDictionary[Any, float] = field(default_factory=WeakKeyDictionary)
+    #: Until an error names another number, the default of Amazon MQ.
+    consumers_per_channel: int = 10
+    #: How many channels it has opened for backlogs, and how many it may if that was too many.
+    open_channels: int = 0
+    channels: int | None = None
+    #: Whether a queue without ``x-queue-type`` has turned out to be a classic one.
+    is_classic_by_default: bool = False
+
+
+#: Of a consumer.
+BROKER_LIMITS = StateKey(BrokerLimits)
+
+
 def declared_ack_timeout(queue: Any) -> int:
     """The consumer timeout in ms that the app has given to one of its queues; 0 if none."""
     arguments = {**(queue.queue_arguments or {}), **(queue.consumer_arguments or {})}
@@ -53,7 +76,7 @@ def known_ack_timeout(consumer: Any, queue_name: str) -> float:
     """Seconds for which a message from this queue may stay unacknowledged, as far as is known."""
     queue = consumer.app.amqp.queues.get(queue_name)
     declared = queue is not None and declared_ack_timeout(queue) / 1000
-    return min(consumer_state(consumer).limits.ack_timeout or DEFAULT, declared or DEFAULT)
+    return min(BROKER_LIMITS.get(consumer).ack_timeout or DEFAULT, declared or DEFAULT)
 
 
 def learn_from_errors(consumer: Any) -> None:
@@ -86,7 +109,7 @@ def _learning(consumer: Any, loop: Callable[..., Any]) -> Callable[..., Any]:
 
 def _learn(consumer: Any, error: str) -> bool:
     """Keep to the limit that this error is about. False if it is about something else."""
-    limits, conf = consumer_state(consumer).limits, consumer.app.conf
+    limits, conf = BROKER_LIMITS.get(consumer), consumer.app.conf
     if _TIMED_OUT.search(error):
         named = _MILLISECONDS.search(error)
         _note_timeout(consumer, int(named[1]) / 1000 if named else _longest_unacked(consumer))
@@ -130,7 +153,7 @@ def note_cancel(consumer: Any, queue_name: str) -> bool:
 
 def _longest_unacked(consumer: Any) -> float:
     """Seconds since the oldest unacknowledged message came, which is the first to time out."""
-    arrivals, now = consumer_state(consumer).limits.arrivals, time.monotonic()
+    arrivals, now = BROKER_LIMITS.get(consumer).arrivals, time.monotonic()
     ages = (
         now - came_at for message, came_at in list(arrivals.items()) if not message.acknowledged
     )
@@ -138,7 +161,7 @@ def _longest_unacked(consumer: Any) -> float:
 
 
 def _note_timeout(consumer: Any, seconds: float) -> None:
-    limits = consumer_state(consumer).limits
+    limits = BROKER_LIMITS.get(consumer)
     if SHORTEST <= seconds < 0.9 * (limits.ack_timeout or DEFAULT):
         limits.ack_timeout = seconds
         _log("consumer timeout", f"assumes that this is {seconds:.0f} s")

@@ -20,8 +20,8 @@ from ...escaping import get_logger
 from ...internals import consumer_tags, queue_named, restart_consuming
 from ...messages.broker import has_one_active_consumer, has_quorum_queues, server_version
 from ...messages.routing import old_consumer_tags
-from ...state import consumer_state
 from .base import BYTES_AT_ONCE, body_size
+from .limits import BROKER_LIMITS
 
 logger = get_logger(__name__)
 
@@ -237,7 +237,7 @@ class PrefetchRotation:
         """A queue that can do without its consumer for a moment, if the channel may be full."""
         tasks = self._consumer.task_consumer
         names = consumer_tags(tasks)
-        if len(names) != consumer_state(self._consumer).limits.consumers_per_channel:
+        if len(names) != BROKER_LIMITS.get(self._consumer).consumers_per_channel:
             return None
         queues = (queue_named(tasks, name) for name in names)
         return next(

@@ -40,7 +40,7 @@ from ...locking.stores.refusals import Refusals
 from ...messages.broker import redis_client
 from ...mutexes import SignalSafeEvent, new_mutex
 from ...options.lock_options import is_enabled
-from ...state import consumer_state
+from ...state import StateKey
 
 #: Seconds after which an entry that was not renewed counts as that of a dead worker. By then, the
 #: worker's locks have expired too, as a rule.
@@ -324,6 +324,10 @@ class EarlyRestore:
         self._thread.join(2 * POLL_INTERVAL)
 
 
+#: Of a consumer.
+_EARLY_RESTORE = StateKey[EarlyRestore | None](lambda: None)
+
+
 class EarlyRestoreStep(bootsteps.StartStopStep):
     """Gives Celery's consumer an :class:`EarlyRestore`, if its broker needs one."""
 
@@ -338,7 +342,7 @@ class EarlyRestoreStep(bootsteps.StartStopStep):
         if early_restore := get_early_restore(consumer):
             early_restore.connect()
         elif EarlyRestore.is_needed(consumer):
-            consumer_state(consumer).early_restore = EarlyRestore(consumer)
+            _EARLY_RESTORE.set(consumer, EarlyRestore(consumer))
 
     def stop(self, consumer: Any) -> None:
         """The connection is lost, or the worker stops and waits for its bodies next."""
@@ -357,7 +361,7 @@ class EarlyRestoreStep(bootsteps.StartStopStep):
 
 def get_early_restore(consumer: Any) -> EarlyRestore | None:
     """The :class:`EarlyRestore` of this consumer; ``None`` if it has none."""
-    return consumer_state(consumer).early_restore if consumer else None
+    return _EARLY_RESTORE.get(consumer) if consumer else None
 
 
 def _disown(message: Any) -> None:

@@ -35,7 +35,7 @@ from ...messages.delivery import note_queue, noted_fields
 from ...messages.headers import HEADER, NEVER
 from ...messages.requeueing import RequeueError
 from ...mutexes import new_mutex
-from ...state import consumer_state
+from ...state import StateKey
 from .base import Backlog, Broker, Call
 from .prefetch import pool_size
 
@@ -61,6 +61,9 @@ OWN_GROUP = "singleton-"
 #: accepts a message whose deduplication id it has seen in the last five minutes, and never delivers
 #: it. A delay has been served already.
 _OF_ONE_PUBLISH = ("MessageDeduplicationId", "DelaySeconds", "delay_seconds", "delivery_info")
+
+#: Of a consumer: the warnings that were logged.
+_WARNINGS = StateKey[set[str]](set)
 
 
 class Attributes(NamedTuple):
@@ -178,7 +181,7 @@ class SQS(Broker):
         qos.can_consume_max_estimate = estimate
 
     def _warn_once(self, line: str) -> None:
-        warned = consumer_state(self._consumer).warned
+        warned = _WARNINGS.get(self._consumer)
         if line not in warned:
             warned.add(line)
             logger.warning(line)

@@ -8,11 +8,16 @@ from typing import Any
 from ...app.events import emit, log_fields
 from ...escaping import get_logger, task_id_str
 from ...signals import lock_refused
-from ...state import app_state, task_state
+from ...state import StateKey
 from ..brokers.base import fetched_from
 from ..startup_warnings import configured_route
 
 logger = get_logger(__name__)
+
+#: Of an app: lock name → the priorities of the calls that have waited in this worker.
+_PRIORITIES = StateKey[dict[str, list[Any]]](dict)
+#: Of a task.
+_HAS_WARNED_OF_PRIORITY = StateKey(bool)
 
 
 def warn_of_priority(app: Any, task_name: str, message: Any) -> None:
@@ -25,13 +30,13 @@ def warn_of_priority(app: Any, task_name: str, message: Any) -> None:
     if not options or options.lock_order == "priority" or options.policy.drops_duplicates:
         return
     priority = message.properties.get("priority") or 0
-    seen = app_state(app).waiting_priorities.setdefault(options.lock_name, [])
-    if priority in seen or "priority" in task_state(task).warned:
+    seen = _PRIORITIES.get(app).setdefault(options.lock_name, [])
+    if priority in seen or _HAS_WARNED_OF_PRIORITY.get(task):
         return
     seen.append(priority)
     defaults = 0, task.priority, configured_route(task).get("priority")
     if len(seen) > 1 or priority not in defaults:
-        task_state(task).warned.add("priority")
+        _HAS_WARNED_OF_PRIORITY.set(task, True)
         logger.warning(
             "A call of task %s has a priority, but has to wait for its lock. Waiting calls "
             "acquire the lock in order of arrival, regardless of priority. To let urgent calls go "

@@ -11,11 +11,11 @@ from celery import bootsteps
 
 from ...app.locks import AppLocks
 from ...options.lock_options import is_enabled
-from ...state import consumer_state
 from ..brokers.base import fetched_from
 from ..brokers.limits import learn_from_errors
 from ..brokers.redis_restore import EarlyRestoreStep
-from .parking import Parking, get_parking
+from ..revoke_record import get_revoke_record
+from .parking import PARKING, Parking, get_parking
 
 
 class ParkingStep(bootsteps.StartStopStep):
@@ -33,7 +33,7 @@ class ParkingStep(bootsteps.StartStopStep):
         # then raise it again to a number that leaves out the messages that are parked, or wait for
         # their eta.
         consumer.app.conf.worker_enable_prefetch_count_reduction = False
-        consumer_state(consumer).parking = Parking(consumer, AppLocks.of(consumer.app))
+        PARKING.set(consumer, Parking(consumer, AppLocks.of(consumer.app)))
         learn_from_errors(consumer)
         consumer.cancel_task_queue = partial(_cancel_task_queue, consumer)
         consumer.add_task_queue = partial(_add_task_queue, consumer)
@@ -43,7 +43,8 @@ class ParkingStep(bootsteps.StartStopStep):
         if (parking := get_parking(consumer)) and consumer.blueprint.state != bootsteps.RUN:
             consumer.perform_pending_operations()  # with gevent, Celery 5.4 would drop its acks
             parking.stop()
-        parking, consumer_state(consumer).parking = get_parking(consumer), None
+        parking = get_parking(consumer)
+        PARKING.set(consumer, None)
         if parking:
             parking.close()
 
@@ -76,16 +77,15 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
     A strategy receives the messages of one task, and sends their runs to the pool. It uses the
     handlers that the consumer has when the strategy is made.
     """
-    state = consumer_state(consumer)
     to_pool, to_pool_when_due = consumer.on_task_request, consumer.apply_eta_task
 
     def handle(request: Any) -> None:
-        parking = state.parking
+        parking = get_parking(consumer)
         if not (parking and parking.try_park(request)):
             consumer.on_task_request(request)
 
     def apply_eta_task(request: Any) -> None:
-        parking = state.parking
+        parking = get_parking(consumer)
         if parking:
             if parking.overflow.sends_back_due_run(request):
                 return
@@ -100,11 +100,11 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
         consumer.on_task_request, consumer.apply_eta_task = to_pool, to_pool_when_due
 
     def receive(message: Any, body: Any, ack: Any, reject: Any, *args: Any, **kwargs: Any) -> Any:
-        parking = state.parking
+        parking = get_parking(consumer)
         if parking and parking.diverts(message):
             return None
         if fetched_from(message):
-            if record := state.revoke_record:
+            if record := get_revoke_record(consumer):
                 record.on_fetch()
             if getattr(consumer.pool, "is_green", False):
                 # Before 5.7, Celery would wait for the next message, which only this ack can bring.

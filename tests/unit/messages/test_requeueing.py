@@ -20,9 +20,9 @@ from kombu.serialization import register, unregister
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.messages import requeueing
+from celery_singleton_lock.messages.delivery import _CONSUMER
 from celery_singleton_lock.messages.headers import HEADER, Waiting
 from celery_singleton_lock.messages.requeueing import BrokerDownError, RequeueError
-from celery_singleton_lock.state import app_state
 from messages import OPTIONS, Hands, parts
 
 #: What is said to the publisher, and not sent.
@@ -207,7 +207,7 @@ def test_a_message_whose_queue_is_not_certain_is_not_requeued(app, task, kind):
     task.apply_async(exchange=exchange, routing_key="a.b")
     message = hands.receive()
     if kind == "nobody's":
-        app_state(app).consumer = None
+        _CONSUMER.set(app, None)
 
     with pytest.raises(RequeueError):
         hands.requeue(message)

@@ -12,8 +12,8 @@ from amqp import ConnectionError as AmqpConnectionError
 from celery import Celery
 from kombu import Queue
 
-from celery_singleton_lock.state import consumer_state
 from celery_singleton_lock.worker.brokers.limits import (
+    BROKER_LIMITS,
     DEFAULT,
     known_ack_timeout,
     learn_from_errors,
@@ -38,7 +38,7 @@ def consumer_whose_loop_raises(error):
         messages={age: Mock(acknowledged=age > OLDEST) for age in (1, OLDEST, 2 * OLDEST)},
     )
     for age, message in consumer.messages.items():
-        consumer_state(consumer).limits.arrivals[message] = time.monotonic() - age
+        BROKER_LIMITS.get(consumer).arrivals[message] = time.monotonic() - age
     learn_from_errors(consumer)
     return consumer
 
@@ -104,11 +104,11 @@ def test_the_worker_knows_a_timeout_that_the_app_has_given_to_a_queue(where):
 )
 def test_the_worker_learns_the_limits_for_its_consumers(error, limit, value):
     consumer = consumer_whose_loop_raises(error)
-    consumer_state(consumer).limits.open_channels = 8
+    BROKER_LIMITS.get(consumer).open_channels = 8
 
     connects_again(consumer)
 
-    assert getattr(consumer_state(consumer).limits, limit) == value
+    assert getattr(BROKER_LIMITS.get(consumer), limit) == value
 
 
 def test_the_worker_holds_fewer_messages_after_each_error_that_it_has_too_many():
