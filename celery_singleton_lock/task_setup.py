@@ -38,6 +38,7 @@ _WORKER_STEPS = (
     _STORE_CHECK,
     "celery_singleton_lock.worker.monitoring:Monitoring",
     "celery_singleton_lock.worker.dead_child:DeadChildrenStep",
+    "celery_singleton_lock.worker.shutdown:ShutdownStep",
 )
 _CONSUMER_STEPS = (
     "celery_singleton_lock.worker.brokers.redis_restore:EarlyRestoreStep",

@@ -12,10 +12,10 @@ import threading
 import warnings
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 from celery import Task, current_task
 
@@ -33,19 +33,39 @@ RUN = "singleton_run"
 _HAS_WARNED_OF_MAP = StateKey(bool)
 
 
+class _WrapsBody(Protocol):
+    """What this module needs of a ``Work`` from ``body/work``."""
+
+    def around_body(self, lease: Lease) -> AbstractContextManager[None]: ...
+
+
+class _RunInContext(Protocol):
+    """What this module needs of a ``Run`` from ``body/run``, which explains these attributes."""
+
+    task: Any
+    lease: Lease
+    shared: tuple[Any, ...]
+    is_started: bool
+    is_in_body: bool
+
+    @property
+    def work(self) -> _WrapsBody | None: ...
+
+
 @dataclass(slots=True)
 class _Frame:
     """A run around the code that asks; or a direct call of a task, which has no lease."""
 
     task: Any
     lease: Lease | None = None
-    run: Callable[[], Any] = lambda: None  # weak: nothing else reveals that a run is gone
+    #: A weak reference, because nothing else reveals that a run is gone.
+    run: Callable[[], _RunInContext | None] = lambda: None
 
 
 _frames: ContextVar[tuple[_Frame, ...]] = ContextVar("frames", default=())
 
 
-def enter(run: Any) -> None:
+def enter(run: _RunInContext) -> None:
     """Register the run with its task and the current context, where ``self.lease`` finds it."""
     runs = run.task._singleton_runs
     reference = weakref.ref(run, runs.discard)
@@ -53,7 +73,7 @@ def enter(run: Any) -> None:
     _frames.set((*_frames.get(), _Frame(run.task, run.lease, reference)))
 
 
-def leave(run: Any) -> None:
+def leave(run: _RunInContext) -> None:
     """Remove an ended run from its task and the current context.
 
     Threads that it has left behind still see its lease.
@@ -176,7 +196,7 @@ def owner_here() -> ExecutionId:
     return owner
 
 
-def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], Any]) -> None:
+def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], _RunInContext]) -> None:
     """Give the class a ``__call__`` that distinguishes a run's body from a direct call.
 
     Celery's request stack is no guide: a ``__call__`` of the user's need not make a request, and

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from ..state import StateKey
+
+#: Always ``BaseRequest`` of ``worker/``, which lies above this folder.
+Request = TypeVar("Request")
 
 
 class LockKeys(NamedTuple):
@@ -45,20 +48,20 @@ class AppHooks:
 _HOOKS = StateKey[tuple[AppHooks, ...]](tuple)
 
 
-class ReceiveHooks:
+class ReceiveHooks(Generic[Request]):
     """How a feature takes part in the worker's main process.
 
     That process serves all tasks, so these must neither block nor raise. Call the store in
-    ``AppLocks.background``. Each hook gets a ``SingletonRequest``.
+    ``AppLocks.background``.
     """
 
-    def on_receive(self, request: Any) -> None:
+    def on_receive(self, request: Request) -> None:
         """A message of the task has arrived."""
 
-    def on_discard(self, request: Any) -> None:
+    def on_discard(self, request: Request) -> None:
         """Its run will not start, because it was revoked or has expired."""
 
-    def is_superseded(self, request: Any) -> bool:  # noqa: ARG002
+    def is_superseded(self, request: Request) -> bool:  # noqa: ARG002
         """Whether a call that is due will be skipped. Unlike the other hooks, this may block."""
         return False
 

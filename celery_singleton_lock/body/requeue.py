@@ -88,7 +88,7 @@ def end_at_shutdown(run: Run, reason: SingletonError) -> NoReturn:
     task = run.task
     if task.acks_late:
         raise Reject(str(reason), requeue=True)
-    log_lost_run(task.name, run)
+    log_lost_run(task.name, run.id, run.args, run.kwargs)
     if run.delivery.is_alone or not isinstance(reason, LockHeldError):
         raise reason
     holder = reason.holder

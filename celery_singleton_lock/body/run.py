@@ -23,7 +23,7 @@ from ..errors import Holder, StoreError
 from ..escaping import get_logger, task_id_str
 from ..locking.lease import Lease
 from ..locking.store_lease import StoreLease
-from ..locking.stores.base import Claimant, Window
+from ..locking.stores.base import Claimant, LockRequest, Window
 from ..messages.delivery import DELIVERY, UNSEEN, Delivery
 from ..messages.headers import (
     ALSO_RESERVED,
@@ -38,6 +38,7 @@ from ..messages.window import record_success
 from ..options.lock_options import LockOptions, ignores_result
 from ..options.policies import requeue_delay
 from .abort import Abort
+from .work import Work
 
 logger = get_logger(__name__)
 
@@ -88,7 +89,7 @@ class Run:
     """
 
     options: LockOptions
-    features: Sequence[Any] = ()
+    features: Sequence[RunHooks] = ()
     locks: AppLocks
     key = named_key = ""
     is_key_pinned = False
@@ -131,7 +132,8 @@ class Run:
         if (request.delivery_info or {}).get("redelivered"):
             self.waiting = replace(self.waiting, is_redelivered=True)
         # A step that has a lock of its own has two runs, but only one body.
-        self.work: Any = getattr(getattr(request, RUN, None), "work", None)
+        first_run = getattr(request, RUN, None)
+        self.work: Work | None = getattr(first_run, "work", None)
         # As a rule None, but a process may have been forked while an error was handled.
         self._earlier_error = sys.exc_info()[1]
         setattr(request, RUN, self)
@@ -311,3 +313,25 @@ class Run:
                 extra=self.fields,
             )
         self._is_released = True
+
+
+class RunHooks:
+    """How a feature takes part in :mod:`.start`. A task with the default options needs none.
+
+    ``before_acquire`` and ``after_acquire`` may requeue the run, or call ``fail_downstream`` and
+    raise (R6). If they set ``run.shared``, the run returns that value, and later hooks and the body
+    are not called. No hook is called for a nested run, whose caller already holds the lock.
+    """
+
+    def before_acquire(self, run: Run) -> None:
+        """Called when the run has its lock key, before it tries to acquire the lock."""
+
+    def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
+        """Return what to send to the store: ``request``, or a changed copy."""
+        return request
+
+    def after_acquire(self, run: Run) -> None:
+        """Called when the run holds its lock. The lock is released even if this raises."""
+
+    def before_replace(self, run: Run, signature: Any) -> None:
+        """Called when the body calls ``replace()``, before the replacement is published."""

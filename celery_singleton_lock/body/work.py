@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from itertools import chain, dropwhile, takewhile
 from traceback import walk_stack
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from celery import current_task
 
@@ -62,6 +62,15 @@ class Wait(NamedTuple):
         return variables.setdefault("__singleton_awaited__", variables.get("self"))
 
 
+class _RunWithWork(Protocol):
+    """What this module needs of a ``Run``."""
+
+    work: Work | None
+
+    @property
+    def fields(self) -> dict[str, Any]: ...
+
+
 class Work:
     """The coroutines, futures and threads of one run.
 
@@ -87,11 +96,12 @@ class Work:
     @classmethod
     def for_current_run(cls) -> Work:
         """The work of the run in this thread or greenlet, which all its aborts share."""
-        run = getattr(current_task.request, RUN, None) if current_task else None
+        request = current_task.request if current_task else None
+        run: _RunWithWork | None = getattr(request, RUN, None)
         if run is None:
             return cls({})
         run.work = run.work or cls(run.fields)
-        return run.work  # type: ignore[no-any-return]
+        return run.work
 
     def holds_back(self, top: FrameType) -> bool:
         """Start to interrupt a body that is at ``top``. Returns whether the error has to wait."""

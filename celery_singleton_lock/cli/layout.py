@@ -2,7 +2,7 @@
 
 Task ids, worker names and reasons come from users, so a line break in them must not start a new
 line. These functions therefore escape every ordinary string that they are given. Only a
-:class:`Lines`, which they return, keeps its line breaks.
+:class:`EscapedLines`, which they return, keeps its line breaks.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ..escaping import escape
 INDENT = "  "
 
 
-class Lines(str):
+class EscapedLines(str):
     """A text of several lines, each of which has been escaped already.
 
     Attributes:
@@ -27,18 +27,18 @@ class Lines(str):
     remedies: Sequence[str] = ()
 
 
-def _make_lines(facts: Sequence[str], remedies: Sequence[str]) -> Lines:
-    text = Lines("\n".join([*facts, *remedies]))
+def _make_lines(facts: Sequence[str], remedies: Sequence[str]) -> EscapedLines:
+    text = EscapedLines("\n".join([*facts, *remedies]))
     text.facts, text.remedies = facts, remedies
     return text
 
 
-def lines(*parts: str) -> Lines:
+def lines(*parts: str) -> EscapedLines:
     """Put the parts below each other, and leave out the empty ones."""
     facts: list[str] = []
     remedies: list[str] = []
     for part in filter(None, parts):
-        if isinstance(part, Lines):
+        if isinstance(part, EscapedLines):
             facts += part.facts
             remedies += part.remedies
         else:
@@ -46,13 +46,13 @@ def lines(*parts: str) -> Lines:
     return _make_lines(facts, remedies)
 
 
-def with_details(head: str, *details: str) -> Lines:
+def with_details(head: str, *details: str) -> EscapedLines:
     """Put the details below ``head``, indented."""
     below = lines(*details)
     return lines(head, _make_lines([INDENT + fact for fact in below.facts], below.remedies))
 
 
-def remedy(purpose: str, command: str, where: str = "") -> Lines:
+def remedy(purpose: str, command: str, where: str = "") -> EscapedLines:
     """A shell command on a line of its own, below a line such as ``To end the pause, run:``."""
     label = f"{purpose}, run this {where}:" if where else f"{purpose}, run:"
     return _make_lines((), [escape(label), INDENT + escape(command)])
@@ -63,7 +63,7 @@ def singleton_command(*words: str) -> str:
     return celery_command("singleton", *words)
 
 
-def suggest(purpose: str, subcommand: str, subject: str, *options: str) -> Lines:
+def suggest(purpose: str, subcommand: str, subject: str, *options: str) -> EscapedLines:
     """A :func:`remedy` that acts on a task id or a lock, whose name may look like an option."""
     words = (*options, "--", subject) if subject.startswith("-") else (subject, *options)
     return remedy(purpose, singleton_command(subcommand, *words))
@@ -71,12 +71,12 @@ def suggest(purpose: str, subcommand: str, subject: str, *options: str) -> Lines
 
 def escaped(text: str) -> str:
     """The text as it is safe to print."""
-    return text if isinstance(text, Lines) else escape(text)
+    return text if isinstance(text, EscapedLines) else escape(text)
 
 
 def in_one_line(text: str) -> str:
     """The text as consecutive sentences, for a field in the JSON output."""
-    if not isinstance(text, Lines):
+    if not isinstance(text, EscapedLines):
         return text
     parts = (line.strip() for line in text.split("\n"))
     return "".join(part + (" " if part.endswith(":") else ". ") for part in parts)[:-2]
@@ -84,7 +84,7 @@ def in_one_line(text: str) -> str:
 
 def reworded(text: str, change: Callable[[str], str]) -> str:
     """Apply ``change`` to the text, and keep its layout."""
-    if not isinstance(text, Lines):
+    if not isinstance(text, EscapedLines):
         return change(text)
     return _make_lines([*map(change, text.facts)], [*map(change, text.remedies)])
 

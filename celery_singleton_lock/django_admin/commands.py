@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..app.task_pauses import is_of_task
-from ..cli.layout import Lines, suggest
+from ..cli.layout import EscapedLines, suggest
 from ..cli.lookup import holder_name
 from ..cli.output import amount, short
 from ..escaping import shorten
@@ -13,12 +13,12 @@ from ..locking.keys import is_wildcard, name_and_digest
 from ..views import LockSnapshot
 
 
-def for_task(task_id: str) -> Lines:
+def for_task(task_id: str) -> EscapedLines:
     """The command that looks for a task."""
     return suggest("To ask again from a shell", "why", task_id)
 
 
-def for_holder(lock: LockSnapshot) -> Iterator[Lines]:
+def for_holder(lock: LockSnapshot) -> Iterator[EscapedLines]:
     """The command that releases the lock from its ``holder``.
 
     It names the holder, because the lock may have another one by the time it is pasted.
@@ -28,13 +28,13 @@ def for_holder(lock: LockSnapshot) -> Iterator[Lines]:
         yield suggest("To release it if it is stuck", "release", short(lock.key), option)
 
 
-def for_line(lock: LockSnapshot) -> Iterator[Lines]:
+def for_line(lock: LockSnapshot) -> Iterator[EscapedLines]:
     """The command that revokes the tasks that wait for a lock."""
     if lock.waiting:
         yield suggest("To revoke all waiting tasks", "discard", _subject(lock))
 
 
-def for_limits(lock: LockSnapshot) -> Iterator[Lines]:
+def for_limits(lock: LockSnapshot) -> Iterator[EscapedLines]:
     """The commands that override the limit and the rates of a lock, and that end its overrides.
 
     They have the values in force, so that nothing changes if somebody forgets to edit them.
@@ -53,7 +53,7 @@ def for_limits(lock: LockSnapshot) -> Iterator[Lines]:
         yield suggest("To end the override", "limit", target, "--reset")
 
 
-def for_pause(lock: LockSnapshot) -> Lines:
+def for_pause(lock: LockSnapshot) -> EscapedLines:
     """The command that ends the pause of a lock or a whole task, or else one that pauses it."""
     if lock.pause:
         return suggest("To end the pause", "resume", _subject(lock, is_of_task(lock.pause)))

@@ -16,7 +16,7 @@ from django.db import connections
 
 from ..app.locks import AppLocks
 from ..cli.common import IS_BROKER_DOWN, call_with_timeout, fetch_arguments
-from ..cli.layout import Lines, lines, plural
+from ..cli.layout import EscapedLines, lines, plural
 from ..cli.liveness import RENEWS, RUNS, RunStates, is_alive
 from ..cli.output import (
     describe_overrides,
@@ -90,7 +90,7 @@ class Row(NamedTuple):
 class Entry(NamedTuple):
     """Facts about one thing with the commands that act on it, and its task id if it has one."""
 
-    text: Lines
+    text: EscapedLines
     task_id: str = ""
 
 

@@ -14,8 +14,7 @@ from typing import Any
 
 from celery import current_task
 
-from ..body.run import Run
-from ..body.start import RunHooks
+from ..body.run import Run, RunHooks
 from ..callers.outcomes import fail_downstream
 from ..errors import ConfigurationError
 from ..locking.stores.base import LockRequest

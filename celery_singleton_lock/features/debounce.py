@@ -40,7 +40,7 @@ from ..state import StateKey
 from .rerun import Rerun, continue_on_arrival, key_in_main_process, send_callers_key
 
 if TYPE_CHECKING:
-    from ..worker.request import SingletonRequest
+    from ..worker.base_request import BaseRequest
 
 logger = get_logger(__name__)
 
@@ -68,7 +68,7 @@ class Debounced(Superseded):
     log_line = "Task %s[%s] skipped: it was debounced, and %s is left to the newer %s"
 
 
-class Debounce(Rerun, ReceiveHooks):
+class Debounce(Rerun, ReceiveHooks["BaseRequest"]):
     """Notes each delayed call in the store, and skips it if a newer one is due soon."""
 
     name = "debounce"
@@ -115,17 +115,17 @@ class Debounce(Rerun, ReceiveHooks):
             super().on_publish(call, headers)
             send_callers_key(call, headers)
 
-    def on_receive(self, request: SingletonRequest) -> None:
+    def on_receive(self, request: BaseRequest) -> None:
         continue_on_arrival(request)  # under "interrupt"
         headers = request.delivery.headers
         if not (GENERATION in headers or headers.get("retries") or request.waiting.requeues):
             _log_once(request.task, _SENT_BY_NAME)
         _note_in_background(request, is_revoked=False)
 
-    def on_discard(self, request: SingletonRequest) -> None:
+    def on_discard(self, request: BaseRequest) -> None:
         _note_in_background(request, is_revoked=True)
 
-    def is_superseded(self, request: SingletonRequest) -> bool:
+    def is_superseded(self, request: BaseRequest) -> bool:
         claimant = Claimant(task_id_str(request.id), request.hostname, os.getpid())
         key = key_in_main_process(request)
         call = _delayed_call(request.task, key, claimant, request.delivery.headers) if key else None
@@ -185,7 +185,7 @@ def _check_max_wait(options: LockOptions) -> None:
         )
 
 
-def _note_in_background(request: Any, is_revoked: bool) -> None:
+def _note_in_background(request: BaseRequest, is_revoked: bool) -> None:
     """Note a delayed call in the store, so that older calls give way to it; or undo that.
 
     A call that may expire is not noted. If older calls gave way to it, none might run at all.

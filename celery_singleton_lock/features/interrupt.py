@@ -53,7 +53,7 @@ from .rerun import Rerun, continue_on_arrival, continue_run, key_in_main_process
 from .workflow.members import all_members
 
 if TYPE_CHECKING:
-    from ..worker.request import SingletonRequest
+    from ..worker.base_request import BaseRequest
 
 logger = get_logger(__name__)
 
@@ -75,7 +75,7 @@ class Outdated(Superseded):
     log_line = "Task %s[%s] skipped: it is out of date, and %s is wanted by the newer %s"
 
 
-class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
+class Interrupt(Rerun, ReceiveHooks["BaseRequest"], ConflictHooks):
     """Stops the running body when a newer call comes, and skips the calls in between."""
 
     name = "interrupt"
@@ -109,7 +109,7 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
 
     # --- in the worker's main process ---
 
-    def on_receive(self, request: SingletonRequest) -> None:
+    def on_receive(self, request: BaseRequest) -> None:
         continue_on_arrival(request)
         # A call without a generation, or from a clock that is ahead, is as new as its arrival. By
         # the time that it gets a slot, newer calls may have come.
@@ -130,7 +130,7 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         else:
             note()
 
-    def on_discard(self, request: SingletonRequest) -> None:
+    def on_discard(self, request: BaseRequest) -> None:
         if call := _request_as_call(request):
             AppLocks.of(request.app).background.run(partial(call.ask, "revoked"))
 
@@ -263,11 +263,13 @@ def _run_as_call(run: Run) -> _Call:
     return _Call(run.locks, run.options, run.key, run.claimant(), *_read_headers(run.headers))
 
 
-def _request_as_call(request: Any) -> _Call | None:
+def _request_as_call(request: BaseRequest) -> _Call | None:
     key, locks = key_in_main_process(request), AppLocks.of(request.app)
+    if not key or request.lock_options is None:
+        return None
     claimant = Claimant(task_id_str(request.id), request.hostname, os.getpid())
     sent = _read_headers(request.request_dict)
-    return _Call(locks, request.lock_options, key, claimant, *sent) if key else None
+    return _Call(locks, request.lock_options, key, claimant, *sent)
 
 
 def _read_headers(headers: Mapping[str, Any]) -> tuple[int, int, str]:
@@ -280,36 +282,39 @@ def _read_headers(headers: Mapping[str, Any]) -> tuple[int, int, str]:
 _NOT_AT_ONCE = "a newer call cannot interrupt a running task until a worker process is free for it"
 
 
-def _is_waiting(request: Any) -> bool:
+def _is_waiting(request: BaseRequest) -> bool:
     """Whether a call has neither started, nor been dropped or revoked."""
-    is_over = request is None or request.time_start is not None or request.acknowledged
+    is_over = request.time_start is not None or request.acknowledged
     return not is_over and request.id not in worker_state.revoked
 
 
-def _note_if_due(its_request: weakref.ref[Any]) -> None:
+def _note_if_due(its_request: weakref.ref[BaseRequest]) -> None:
     """In a thread of the main process: have the running body stop for this call."""
-    if not _is_waiting(request := cast(Any, its_request())):
+    request = its_request()
+    if request is None or request.lock_options is None or not _is_waiting(request):
         return
     with AppLocks.of(request.app).refusals(_NOT_AT_ONCE).logged():
         hooks = request.lock_options.hooks(ReceiveHooks)
-        call = (
-            None
-            if any(feature.is_superseded(request) for feature in hooks)
-            else _request_as_call(request)
-        )
-        noted = call and call.ask("received")
+        if any(feature.is_superseded(request) for feature in hooks):
+            return
+        call = _request_as_call(request)
+        if call is None:
+            return
+        noted = call.ask("received")
         # A workflow's own call must not stop it, and only its run sees who has the lock.
-        if call and not (call.newer_call(noted) or call.matches_note(noted) or call.after):
+        if not (call.newer_call(noted) or call.matches_note(noted) or call.after):
             call.stop_workflow()
 
 
-def _keep_stopping(its_request: weakref.ref[Any]) -> None:
+def _keep_stopping(its_request: weakref.ref[BaseRequest]) -> None:
     """The main process's timer, while a call waits for a slot that the old workflow may have.
 
     That workflow is not stopped during a pause, so this tries again until the call starts.
     """
-    request: Any = its_request()
-    call = _request_as_call(request) if _is_waiting(request) else None
+    request = its_request()
+    if request is None or not _is_waiting(request):
+        return
+    call = _request_as_call(request)
     if call is None:
         return
 

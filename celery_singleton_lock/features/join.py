@@ -25,8 +25,7 @@ from celery import states
 from ..body.conflict import ConflictHooks
 from ..body.conflict_log import log_conflict
 from ..body.requeue import requeue
-from ..body.run import Run
-from ..body.start import RunHooks
+from ..body.run import Run, RunHooks
 from ..body.store_access import call_store
 from ..callers.outcomes import fail_downstream
 from ..callers.result_backend import StoredOutcome, result_readers, stored_outcome

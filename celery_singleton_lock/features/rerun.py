@@ -14,11 +14,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from ..app.locks import AppLocks
-from ..body.run import Run
-from ..body.start import RunHooks
+from ..body.run import Run, RunHooks
 from ..locking.keys import key_digest
 from ..locking.stores.base import Generation, LockRequest
 from ..messages.headers import (
@@ -34,6 +33,9 @@ from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Policy, Requeue, Skip
 from ..options.registry import Feature
 from ..publishing.reservations import Call, PublishHooks
+
+if TYPE_CHECKING:
+    from ..worker.base_request import BaseRequest
 
 
 class Rerun(Feature, Policy, PublishHooks, RunHooks):
@@ -77,11 +79,11 @@ def send_callers_key(call: Call, headers: dict[str, Any]) -> None:
         headers[ARGUMENTS_DIGEST] = key_digest(call.arguments_key)
 
 
-def key_in_main_process(request: Any) -> str | None:
+def key_in_main_process(request: BaseRequest) -> str | None:
     """The lock key of a call that a worker has received; ``None`` if only its run can derive it."""
     delivery, options = request.delivery, request.lock_options
-    if delivery.key:
-        return str(delivery.key)
+    if delivery.key or options is None:
+        return delivery.key
     values = options.header_values(request.message.headers)
     callers_key = read_callers_key(delivery.headers, options.lock_name, values)
     return callers_key and AppLocks.of(request.app).address.key_prefix + callers_key
@@ -100,8 +102,8 @@ def continue_run(headers: dict[str, Any], generations: Any, key: str | None) -> 
             headers.update({CONTINUED_AT: published_at, GENERATION: found[0]})
 
 
-def continue_on_arrival(request: Any) -> None:
+def continue_on_arrival(request: BaseRequest) -> None:
     """Do that in the main process, if the caller could not, because it did not know the key."""
     if generations := request.request_dict.get(REPLACES):
-        for headers in (request.request_dict, request.delivery.headers):
+        for headers in (request.request_dict, cast(dict[str, Any], request.delivery.headers)):
             continue_run(headers, generations, key_in_main_process(request))

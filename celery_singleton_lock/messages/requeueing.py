@@ -370,14 +370,14 @@ def _seconds(expiration: Any) -> float | None:
         return None
 
 
-def log_lost_run(task_name: str, run: Any) -> None:
+def log_lost_run(task_name: str, task_id: str, args: Any, kwargs: Any) -> None:
     """Log a lost run with all its arguments."""
     logger.error(
         "Task %s[%s] is lost: the worker is stopping and could not requeue it, and its message "
         "was already acknowledged. Send it again with args=%r kwargs=%r",
         task_name,
-        run.id,
-        run.args,
-        run.kwargs,
-        extra=log_fields(task_name, task_id_str(run.id)),
+        task_id,
+        args,
+        kwargs,
+        extra=log_fields(task_name, task_id_str(task_id)),
     )

@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any
 
 from billiard import active_children
-from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import bootsteps
 
 from ..app.events import emit, log_fields
@@ -26,11 +25,12 @@ from ..app.locks import AppLocks
 from ..errors import Holder, StoreError
 from ..escaping import get_logger, task_id_str
 from ..forks import without_forks
-from ..internals import kept_in_pool, request_context, restart_hard_time_limit
+from ..internals import kept_in_pool, restart_hard_time_limit
 from ..messages.copies import done_mark, has_a_copy_succeeded
 from ..messages.window import call_window, record_stored_success
 from ..options.lock_options import is_enabled
 from ..signals import lock_released
+from .base_request import BaseRequest, options_of
 from .databases import reopen_dropped_connections
 from .received import running
 
@@ -79,7 +79,7 @@ def _flush_all_but_running(flush: Callable[[], None]) -> None:
         flush()
 
 
-def release_lock(request: Any, will_run_again: bool) -> None:
+def release_lock(request: BaseRequest, will_run_again: bool) -> None:
     """Release the lock of a run whose child is dead. This blocks, so call it in a thread.
 
     ``will_run_again`` says that the run will be redelivered or retried. With ``"one_in_total"``,
@@ -101,7 +101,7 @@ def release_lock(request: Any, will_run_again: bool) -> None:
     if mark:
         mark = mark._replace(is_needed=True)
     try:
-        if will_run_again and not is_done and request.lock_options.lock_scope == "one_in_total":
+        if will_run_again and not is_done and options_of(request).lock_scope == "one_in_total":
             request.keep_lock_for_redelivery()
         # Ask before the release: the signal has the fencing token, which only the child knew.
         holder = _request_holder(request, locks, key) if lock_released.receivers else None
@@ -119,7 +119,7 @@ def release_lock(request: Any, will_run_again: bool) -> None:
         )
 
 
-def _record_success(request: Any, key: str) -> None:
+def _record_success(request: BaseRequest, key: str) -> None:
     """With ``lock_duplicate_window``, keep equal calls from running too."""
     key = lock_keys(request.app, key, request.message).named
     headers = {**request.message.headers, **request.request_dict}
@@ -128,21 +128,23 @@ def _record_success(request: Any, key: str) -> None:
         record_stored_success(request.task, task_id_str(request.id), window)
 
 
-def _request_holder(request: Any, locks: AppLocks, key: str) -> Holder | None:
+def _request_holder(request: BaseRequest, locks: AppLocks, key: str) -> Holder | None:
     """The run as a holder of its lock, which other runs may have too."""
-    if not request.lock_options.terms.seats:
+    if not options_of(request).terms.seats:
         return locks.store.holder(key)
     holders = (seat.holder for seat in locks.store.seats([key])[0])
     return next((holder for holder in holders if holder.task_id == task_id_str(request.id)), None)
 
 
-def release_lock_when_gone(request: Any, will_run_again: bool, may_survive: bool = False) -> None:
+def release_lock_when_gone(
+    request: BaseRequest, will_run_again: bool, may_survive: bool = False
+) -> None:
     """Release the run's lock once its child, which is being killed, is dead: see ``when_gone``."""
     if request.lock_options:
         when_gone(request, partial(release_lock, request, will_run_again), may_survive)
 
 
-def when_gone(request: Any, then: Callable[[], object], may_survive: bool) -> None:
+def when_gone(request: BaseRequest, then: Callable[[], object], may_survive: bool) -> None:
     """Start a thread that calls ``then`` once the run's child, which is being killed, is dead.
 
     ``may_survive`` says that the child can catch the signal. Does nothing on a pool without
@@ -160,9 +162,11 @@ def when_gone(request: Any, then: Callable[[], object], may_survive: bool) -> No
         threading.Thread(target=wait, name="singleton-lock-release", daemon=True).start()
 
 
-def _announce_release(request: Any, locks: AppLocks, key: str, holder: Holder | None) -> None:
+def _announce_release(
+    request: BaseRequest, locks: AppLocks, key: str, holder: Holder | None
+) -> None:
     """Log the release, and send ``lock_released``, because the dead child cannot do so."""
-    task, options, task_id = request.task, request.lock_options, task_id_str(request.id)
+    task, options, task_id = request.task, options_of(request), task_id_str(request.id)
     logger.info(
         "Released %s, because the pool process running %s[%s] exited unexpectedly",
         key,
@@ -178,24 +182,6 @@ def _announce_release(request: Any, locks: AppLocks, key: str, holder: Holder | 
         token = holder.fencing_token
         with without_forks():
             emit(lock_released, task, options, task_id, key, fencing_token=token, held=held)
-
-
-def will_run_again_after(request: Any, error: BaseException) -> bool:
-    """Whether Celery has the run redelivered or retried after its child died with this error."""
-    task = request.task
-    if isinstance(error, WorkerLostError):
-        if getattr(task, "retry_on_worker_lost", False):  # new in Celery 5.7
-            return task.max_retries is None or request_context(request).retries < task.max_retries
-        return bool(task.acks_late and task.reject_on_worker_lost)
-    if isinstance(error, TimeLimitExceeded):
-        return bool(task.acks_late and not _acks_on_timeout(task))
-    return False
-
-
-def _acks_on_timeout(task: Any) -> bool:
-    # Celery 5.7 has split the older option.
-    is_acked = getattr(task, "acks_on_timeout", None)
-    return bool(task.acks_on_failure_or_timeout if is_acked is None else is_acked)
 
 
 def is_process_gone(pid: int) -> bool:

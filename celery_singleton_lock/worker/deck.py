@@ -20,6 +20,7 @@ from ..callers.results import RedeliverLocally
 from ..internals import restart_time_limits
 from ..locking.stores.base import BRIEF_HOLD
 from ..locking.stores.terms import PLAIN
+from .base_request import BaseRequest
 from .dead_child import release_lock
 from .waiting.parking import Parking, get_parking
 
@@ -30,7 +31,7 @@ SHORTEST_TTL = 2.0
 TIME_LIMIT_GRACE = 10.0
 
 
-def may_go_on_deck(request: Any, parking: Parking | None) -> bool:
+def may_go_on_deck(request: BaseRequest, parking: Parking | None) -> bool:
     """Whether a run with ``acks_late`` waits for a lock that each run releases at its end."""
     options = request.lock_options
     if not (parking and parking.has_deck and options and options.on_conflict == "wait"):
@@ -40,7 +41,7 @@ def may_go_on_deck(request: Any, parking: Parking | None) -> bool:
 
 
 class DeckVisit:
-    """One run's time on deck. Each method gets its ``SingletonRequest``."""
+    """One run's time on deck."""
 
     def __init__(self, consumer: Any) -> None:
         self._consumer = consumer
@@ -48,19 +49,19 @@ class DeckVisit:
         self._has_turn = False
         self.ticket = self._locks.shared.deck.issue()
 
-    def note_slot(self, request: Any) -> None:
+    def note_slot(self, request: BaseRequest) -> None:
         """A child has taken the run, and the pool has started its time limits."""
         if not self._has_turn:
             restart_time_limits(request, TIME_LIMIT_GRACE)
 
-    def note_turn(self, request: Any) -> None:
+    def note_turn(self, request: BaseRequest) -> None:
         """The lock was handed to the run, so its time limits count from now."""
         self._has_turn = True
         # Most runs have ended by then, and Celery would keep each cancelled timer until it is due.
         request.call_later(BRIEF_HOLD, partial(self._count_as_started, request))
 
-    def _count_as_started(self, request: Any) -> None:
-        if request.deck is self and request in state.active_requests:
+    def _count_as_started(self, request: BaseRequest) -> None:
+        if request.delivery.deck_ticket == self.ticket and request in state.active_requests:
             restart_time_limits(request)
             if not self._locks.shared.deck.is_unused(self.ticket):
                 request.stop_waiting()
@@ -69,7 +70,7 @@ class DeckVisit:
         """Have the child return the run, unless its body has begun."""
         self._locks.shared.deck.cancel(self.ticket)
 
-    def takes_back(self, request: Any, error: BaseException) -> bool:
+    def takes_back(self, request: BaseRequest, error: BaseException) -> bool:
         """If a run has left its child before its body began, park it again, and return True."""
         self.recall()  # at a hard time limit, the pool has yet to kill the child
         was_killed = isinstance(error, (WorkerLostError, TimeLimitExceeded, SystemExit))

@@ -22,6 +22,7 @@ from ..app.locks import AppLocks
 from ..messages.requeueing import RequeueError, log_lost_run, send
 from ..options.lock_options import is_enabled
 from ..state import StateKey
+from .base_request import BaseRequest
 from .waiting.parking import MOST_PARKED
 from .waiting.step import ParkingStep
 
@@ -40,7 +41,7 @@ class LocalRedelivery:
         #: ``id()`` of each message that exists only here → the last request that was made of it.
         self._without_broker_copy: dict[int, Any] = {}
 
-    def accept(self, request: Any, new_headers: dict[str, Any]) -> None:
+    def accept(self, request: BaseRequest, new_headers: dict[str, Any]) -> None:
         """Accept a run that did not get its lock: this worker receives its message once more.
 
         Args:
@@ -73,7 +74,7 @@ class LocalRedelivery:
             if id(message) in self._without_broker_copy or not message.acknowledged:
                 self._consumer.task_consumer.on_message(message)
 
-    def has_no_broker_copy(self, request: Any) -> bool:
+    def has_no_broker_copy(self, request: BaseRequest) -> bool:
         """Whether a new request's message was acknowledged before, and so exists only here.
 
         If so, this also records the request as the newest one of its message.
@@ -84,7 +85,7 @@ class LocalRedelivery:
         self._without_broker_copy[id(request.message)] = request
         return True
 
-    def forget(self, request: Any) -> None:
+    def forget(self, request: BaseRequest) -> None:
         """Forget a run, because its body has begun, or never will."""
         self._without_broker_copy.pop(id(request.message), None)
 
@@ -113,7 +114,7 @@ class LocalRedelivery:
                 # Change no headers. Try each queue once, even if it has just refused a message.
                 send(self._consumer.app, delivery, {}, is_last=delivery.queue not in tried)
             except RequeueError as error:
-                log_lost_run(request.name, request)
+                log_lost_run(request.name, request.id, request.args, request.kwargs)
                 _end(request, delivery.is_alone, error)
             tried.add(delivery.queue)
 
@@ -128,7 +129,7 @@ def _message_headers(message: Any) -> dict[str, Any]:
     return headers
 
 
-def _end(request: Any, is_alone: bool, error: RequeueError) -> None:
+def _end(request: BaseRequest, is_alone: bool, error: RequeueError) -> None:
     """Report a lost run as failed, so that its callers get an answer.
 
     If other queues got the message too (not ``is_alone``), report it as revoked instead.

@@ -10,27 +10,29 @@ from typing import Any
 
 from celery.worker import state
 
+from .base_request import BaseRequest
+
 #: Task id → the last request with that id, for as long as Celery refers to it.
 #: Not a WeakValueDictionary, whose Python code would run twice for each message.
-_received: dict[str, weakref.ref[Any]] = {}
+_received: dict[str, weakref.ref[BaseRequest]] = {}
 #: The requests that have started. Celery's own set forgets one that has survived ``terminate``, and
 #: cannot be read while the threads of a pool change it.
-_started: set[weakref.ref[Any]] = set()
+_started: set[weakref.ref[BaseRequest]] = set()
 
 
-def note_received(request: Any) -> None:
+def note_received(request: BaseRequest) -> None:
     """Remember a request, for as long as it lives."""
     if isinstance(request.id, str):
         # If a later request replaces this reference, its callback is never called.
         _received[request.id] = weakref.ref(request, partial(_received.pop, request.id))
 
 
-def note_started(request: Any) -> None:
+def note_started(request: BaseRequest) -> None:
     """Remember that a request has got a slot, for as long as it lives."""
     _started.add(weakref.ref(request, _started.discard))
 
 
-def running() -> list[Any]:
+def running() -> list[BaseRequest]:
     """The requests that are in a slot now, the newest first."""
     requests = (reference() for reference in _started.copy())
     started = (request for request in requests if request and request.time_start is not None)
@@ -51,10 +53,10 @@ def show_running_to_celery() -> None:
                 state.requests.pop(request.id, None)
 
 
-def received(task_id: Any) -> Any:
+def received(task_id: Any) -> BaseRequest | None:
     """The last request with this task id; ``None`` if it is gone, or its task is no singleton."""
     found = _received.get(task_id) if isinstance(task_id, str) else None
-    return found and found()
+    return found() if found else None
 
 
 def find_request(task_id: Any) -> Any:
@@ -62,7 +64,7 @@ def find_request(task_id: Any) -> Any:
     return received(task_id) or state.requests.get(task_id)
 
 
-def all_received() -> list[Any]:
+def all_received() -> list[BaseRequest]:
     """All requests of singleton tasks that Celery still refers to."""
     return list(filter(None, map(received, list(_received))))
 

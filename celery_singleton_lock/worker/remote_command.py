@@ -19,7 +19,8 @@ from ..locking.stores.terms import arrival_of
 from .diagnostics import describe_setup
 from .received import all_received, ancestor_ids, find_request, running_pids
 from .waiting.parking import get_parking
-from .waiting.runs import Run
+from .waiting.requests import request_of
+from .waiting.runs import TrackedRun
 
 #: The remote command for all questions. All earlier releases have it too. If they do not know a
 #: question, they answer without an error.
@@ -119,12 +120,12 @@ def _answer(
     parking, request = get_parking(state.consumer), find_request(task_id)
     if line_of:
         line = parking.parked(line_of) if parking else ()
-        numbers = [(task_id_str(run.request.id), run.number) for run in line]
+        numbers = [(task_id_str(request_of(run).id), run.number) for run in line]
         return {"line": numbers, "arrivals": list(map(_arrival, line))}
     if not task_id:
         return {"ahead": sum(run.number < number for run in parking.parked(key))} if parking else {}
     runs = parking.parked() if parking else ()
-    found = next((run for run in runs if task_id_str(run.request.id) == task_id), None)
+    found = next((run for run in runs if task_id_str(request_of(run).id) == task_id), None)
     answer: dict[str, Any] = {}
     if found:
         answer.update(key=found.key, number=found.number, arrival=_arrival(found))
@@ -135,7 +136,7 @@ def _answer(
     return {**answer, "host": socket.gethostname()}
 
 
-def _arrival(run: Run) -> int:
+def _arrival(run: TrackedRun) -> int:
     return arrival_of(run.number, run.owner_token)
 
 
@@ -149,7 +150,7 @@ def _discard(consumer: Any, key: str, up_to: int) -> dict[str, Any]:
         if ended and time.monotonic() > give_up_at:
             break
         if _arrival(waiter) <= up_to and parking.take_out(waiter):
-            request = waiter.request
+            request = request_of(waiter)
             try:
                 fail_after_discarded(request.task, request_context(request))
                 request._announce_revoked(DISCARDED, False, None, False)

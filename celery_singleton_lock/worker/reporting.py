@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from billiard.einfo import ExceptionWithTraceback
-from billiard.exceptions import TimeLimitExceeded
+from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.exceptions import Ignore, Reject, Retry
 from celery.signals import task_revoked
 from celery.worker.request import Request
@@ -16,7 +16,6 @@ from ..callers.results import Skipped
 from ..escaping import get_logger, task_id_str
 from ..internals import request_context
 from .databases import reopen_dropped_connections
-from .dead_child import will_run_again_after
 
 logger = get_logger(__name__)
 
@@ -98,3 +97,21 @@ def raised_error(exc_info: Any) -> Any:
     """The exception with which a run has ended, out of what the pool reports."""
     error = exc_info.exception
     return error.exc if isinstance(error, ExceptionWithTraceback) else error
+
+
+def will_run_again_after(request: ReportingRequest, error: BaseException) -> bool:
+    """Whether Celery has the run redelivered or retried after its child died with this error."""
+    task = request.task
+    if isinstance(error, WorkerLostError):
+        if getattr(task, "retry_on_worker_lost", False):  # new in Celery 5.7
+            return task.max_retries is None or request_context(request).retries < task.max_retries
+        return bool(task.acks_late and task.reject_on_worker_lost)
+    if isinstance(error, TimeLimitExceeded):
+        return bool(task.acks_late and not _acks_on_timeout(task))
+    return False
+
+
+def _acks_on_timeout(task: Any) -> bool:
+    # Celery 5.7 has split the older option.
+    is_acked = getattr(task, "acks_on_timeout", None)
+    return bool(task.acks_on_failure_or_timeout if is_acked is None else is_acked)

@@ -28,6 +28,7 @@ from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..locking.stores.terms import arrival_of
 from ..options.lock_options import is_enabled
 from ..state import StateKey
+from .base_request import BaseRequest
 from .store_check import is_outage
 from .waiting.overflow import has_waiting_tasks
 
@@ -125,12 +126,12 @@ class RevokeRecord:
         if time.monotonic() >= self._next_read_at:
             self._update()
 
-    def apply(self, request: Any) -> None:
+    def apply(self, request: BaseRequest) -> None:
         """If a call is revoked, tell Celery, which then drops it as it does any other."""
         if (self._large.revoked_at or self._small.revoked_at) and self.covers(request):
             worker_state.revoked.add(request.id)
 
-    def covers(self, request: Any) -> bool:
+    def covers(self, request: BaseRequest) -> bool:
         """Whether a call is revoked. A much later call that reuses its task id is not."""
         task_id = task_id_str(request.id)
         in_large = self._large.revoked_at.get(task_id, 0)

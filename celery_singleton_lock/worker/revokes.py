@@ -13,6 +13,7 @@ from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from ..messages.delivery import running_consumer
+from .base_request import BaseRequest
 from .databases import reopen_dropped_connections
 from .received import all_received, received, show_running_to_celery
 from .revoke_record import get_revoke_record
@@ -46,16 +47,16 @@ def _finding_bodies(command: Callable[..., Any]) -> Callable[..., Any]:
     return command_with_hook
 
 
-def _revoked_by_id(task_id: Any = None, **_: Any) -> list[Any]:
+def _revoked_by_id(task_id: Any = None, **_: Any) -> list[BaseRequest]:
     """The requests with these task ids, which a remote command passes as ``task_id``."""
     return list(filter(None, map(received, maybe_list(task_id) or ())))
 
 
-def _revoked_by_stamp(**_: Any) -> list[Any]:
+def _revoked_by_stamp(**_: Any) -> list[BaseRequest]:
     """The requests with a revoked stamp, by the rule that Celery applies when they are due."""
     revoked = {name: maybe_list(stamps) for name, stamps in worker_state.revoked_stamps.items()}
 
-    def is_revoked(request: Any) -> bool:
+    def is_revoked(request: BaseRequest) -> bool:
         stamps = request.stamps or {}
         return any(
             stamp in (revoked.get(name) or ())
@@ -67,7 +68,7 @@ def _revoked_by_stamp(**_: Any) -> list[Any]:
 
 
 def _with_cleanup(
-    command: Callable[..., Any], revoked: Callable[..., list[Any]]
+    command: Callable[..., Any], revoked: Callable[..., list[BaseRequest]]
 ) -> Callable[..., Any]:
     """Wrap a revoke command, so that it also frees what is kept for the runs, and ends their wait.
 

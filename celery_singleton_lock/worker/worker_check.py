@@ -9,7 +9,6 @@ from typing import Any
 
 from celery import bootsteps
 from celery.exceptions import CeleryCommandException
-from celery.worker import state
 
 from ..app.commands import app_name
 from ..app.shared_memory import SHARED_MEMORY
@@ -17,11 +16,9 @@ from ..app.this_worker import THIS_WORKER
 from ..compatibility import explain, missing
 from ..errors import ConfigurationError, SingletonError
 from ..escaping import get_logger
-from ..internals import keep_if_sent_to_child
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import is_enabled
 from .pools import pool_name
-from .request import SingletonRequest
 from .spawning import is_spawning, pass_state_to_children
 from .store_check import BrokerWait, check_later, check_now
 
@@ -29,11 +26,7 @@ logger = get_logger(__name__)
 
 
 class StoreCheck(bootsteps.StartStopStep):
-    """Refuses to start a worker that cannot lock, with one line that says what to do.
-
-    It also notifies the runs in the pool that the worker stops. Celery stops this step before the
-    pool, which then waits for all runs to end. A run that waits in its slot has to leave it.
-    """
+    """Refuses to start a worker that cannot lock, with one line that says what to do."""
 
     requires = ("celery.worker.components:Pool",)
 
@@ -63,7 +56,6 @@ class StoreCheck(bootsteps.StartStopStep):
         if is_spawning(worker):
             _check_names("spawn")
             pass_state_to_children(worker)
-        SHARED_MEMORY.get(worker.app).status.is_stopping = False
         try:
             if not check_now(worker):
                 worker.steps.insert(0, BrokerWait(worker))
@@ -78,18 +70,6 @@ class StoreCheck(bootsteps.StartStopStep):
         """Once the pool has started: if the store was down, keep testing it in a thread."""
         if SHARED_MEMORY.get(worker.app).status.is_unchecked:
             check_later(worker.app)
-
-    def close(self, _worker: Any) -> None:
-        """Celery's first hook in a shutdown, before it discards the runs that have not started."""
-        for request in tuple(state.reserved_requests):
-            if isinstance(request, SingletonRequest):
-                keep_if_sent_to_child(request)
-
-    def stop(self, worker: Any) -> None:
-        """Notify the runs that wait in their slots that the worker stops."""
-        SHARED_MEMORY.get(worker.app).status.is_stopping = True
-
-    terminate = stop
 
 
 def _note_command_line(worker: Any) -> None:

@@ -55,7 +55,7 @@ Store s;
 #ifdef SHOWS_WITHOUT_A_SLOT
 #define WAITING(p) parked[p]
 #else
-#define WAITING(p) (without_slot[p] -> 0 : parked[p])            /* Lines.report */
+#define WAITING(p) (without_slot[p] -> 0 : parked[p])            /* WorkerLines.report */
 #endif
 #define HAS_TO_REPORT(p) (!reporting[p] && (is_due[p] || WAITING(p) != s.listed[p] || \
   (WAITING(p) && IS_FREE(s) && !IS_ONE_ON_ITS_WAY(p))))   /* a second is over */
@@ -91,7 +91,7 @@ inline requeue(t) { message[RUN(t)] = number[t]; note_end(t) }
 inline begin(t) {
   is[t] = BODY; slot[at[t]] = t; assert(bodies == 0); bodies++ }
 
-inline follow(t) {                       /* Lines.wake */
+inline follow(t) {                       /* WorkerLines.wake */
   calls[at[t]] = calls[at[t]] & ~BIT(t);
   if
   :: is[t] == PARKED ->

@@ -25,6 +25,7 @@ from packaging.version import Version
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.compatibility import CONSUMER, REQUEST, TABLE, TASK, TESTED, missing
 from celery_singleton_lock.features.workflow.request import StepRequest
+from celery_singleton_lock.worker.base_request import BaseRequest
 from celery_singleton_lock.worker.reporting import ReportingRequest
 from celery_singleton_lock.worker.request import SingletonRequest
 from celery_singleton_lock.worker.worker_check import StoreCheck
@@ -129,6 +130,7 @@ def test_the_table_has_each_private_name_that_the_internals_module_uses():
             {"apply", "apply_async", "retry", "replace", "AsyncResult", "Request"},
         ),
         (SingletonRequest, Request, set()),
+        (BaseRequest, Request, set()),
         (ReportingRequest, Request, set()),
         (StepRequest, Request, set()),
     ],

@@ -15,6 +15,7 @@ from celery.worker.request import Request, create_request_cls
 from celery_singleton_lock import SingletonResult, SingletonTask
 from celery_singleton_lock.django import DjangoSingletonTask
 from celery_singleton_lock.features.workflow.request import StepRequest
+from celery_singleton_lock.worker.base_request import BaseRequest
 from celery_singleton_lock.worker.reporting import ReportingRequest
 from celery_singleton_lock.worker.request import SingletonRequest
 
@@ -43,6 +44,7 @@ def overrides():
         (type(workflow), Task),
         (DjangoSingletonTask, DjangoTask),
         (SingletonRequest, Request),
+        (BaseRequest, Request),
         (ReportingRequest, Request),
         (StepRequest, Request),
         (derived, Request),

@@ -533,7 +533,7 @@ def most_left_to_a_busy_worker(work, after, slots, prefetch):
     running = slots
     # Each running body holds the lock that the other two calls of its tenant need.
     behind_running = 2 * slots if work == "a lock for each tenant" else 0
-    # They were woken, and wait in the pool for a slot: see Lines._room_without_slot.
+    # They were woken, and wait in the pool for a slot: see WorkerLines._room_without_slot.
     woken = 2 * slots
     # The outage has given them an eta, so they go to the pool unless it is full.
     due = prefetch if after == "an outage" else 0

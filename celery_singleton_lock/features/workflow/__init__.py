@@ -29,8 +29,7 @@ from celery.signals import task_postrun, task_unknown
 from ...app.hooks import AppHooks, LockKeys, add_hooks
 from ...app.locks import AppLocks
 from ...body.conflict import ConflictHooks
-from ...body.run import Run
-from ...body.start import RunHooks
+from ...body.run import Run, RunHooks
 from ...body.store_access import call_store
 from ...errors import ConfigurationError
 from ...escaping import as_choice

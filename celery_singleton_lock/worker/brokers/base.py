@@ -13,6 +13,7 @@ from ...locking.stores.terms import urgency_in, with_urgency
 from ...messages.delivery import Delivery, new_message_id, noted_fields, read_message_id
 from ...messages.headers import HEADER, NEVER, Waiting
 from ...messages.requeueing import RequeueError, send
+from ..base_request import BaseRequest
 
 #: The attribute of a message that names the backlog from which it was fetched.
 FETCHED_FROM = "singleton_backlog"
@@ -266,7 +267,7 @@ class Broker:
         """Prepare a message for Celery. Returns its call if it has to be sent anew first."""
         return None
 
-    def on_request(self, request: Any) -> None:
+    def on_request(self, request: BaseRequest) -> None:
         """Note that Celery has made a request of a message."""
 
     def may_park(self, message: Any) -> bool:

@@ -41,6 +41,7 @@ from ...messages.broker import redis_client
 from ...mutexes import SignalSafeEvent, new_mutex
 from ...options.lock_options import is_enabled
 from ...state import StateKey
+from ..base_request import BaseRequest
 
 #: Seconds after which an entry that was not renewed counts as that of a dead worker. By then, the
 #: worker's locks have expired too, as a rule.
@@ -102,7 +103,7 @@ class EarlyRestore:
         self._consumer = consumer
         self.is_stopping = False
         #: Delivery tag → request, for the messages that wait here, in the order of their arrival.
-        self._waiting: dict[str, Any] = {}
+        self._waiting: dict[str, BaseRequest] = {}
         #: Delivery tags that the next look has to enter in the list, and to remove from it.
         self._new: set[str] = set()
         self._gone: set[str] = set()
@@ -154,7 +155,7 @@ class EarlyRestore:
         with self._mutex:
             self._channel, self._waiting, self._new = None, {}, set()
 
-    def note_received(self, request: Any, is_listed: bool = False) -> None:
+    def note_received(self, request: BaseRequest, is_listed: bool = False) -> None:
         """Have the next look enter a message that has just come. It may have an entry already."""
         tag = request.message.delivery_tag
         request.message.is_singleton = True
@@ -164,7 +165,7 @@ class EarlyRestore:
             if is_listed or request.delivery_info.get("redelivered"):
                 self._gone.add(tag)
 
-    def forget(self, request: Any) -> None:
+    def forget(self, request: BaseRequest) -> None:
         """Have the next look remove the entry of a run that has started, or never will."""
         tag = request.message.delivery_tag
         with self._mutex:
@@ -209,7 +210,7 @@ class EarlyRestore:
         if lapsed_until and self._renewed_at - last < 2 * POLL_INTERVAL * RENEW_ALL_EVERY:
             self._consumer.call_soon(self._restore_messages, float(lapsed_until))
 
-    def _requests(self) -> list[Any]:
+    def _requests(self) -> list[BaseRequest]:
         with self._mutex:
             return list(self._waiting.values())
 

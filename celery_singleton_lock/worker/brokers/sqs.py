@@ -36,6 +36,7 @@ from ...messages.headers import HEADER, NEVER
 from ...messages.requeueing import RequeueError
 from ...mutexes import new_mutex
 from ...state import StateKey
+from ..base_request import BaseRequest
 from .base import Backlog, Broker, Call
 from .prefetch import pool_size
 
@@ -87,7 +88,7 @@ class _InFlight:
     #: Reasons to send it anew. Each is acted on once, because the queue may refuse that.
     blocks_group: bool
     is_near_limit: bool
-    request: Any = None
+    request: BaseRequest | None = None
 
 
 class SQS(Broker):
@@ -235,7 +236,7 @@ class SQS(Broker):
         is_debounced = options.policy.needs_delayed_calls and headers.get("eta")
         return bool(is_debounced or (options.policy.interrupts and task.acks_late))
 
-    def on_request(self, request: Any) -> None:
+    def on_request(self, request: BaseRequest) -> None:
         if entry := self._in_flight.get(id(request.message)):
             entry.request = request
 
@@ -280,11 +281,13 @@ class SQS(Broker):
         found, now = defaultdict(list), time.monotonic()
         for key, entry in self._in_flight.copy().items():
             request = entry.request
-            # Celery leaves the message of a failed run to SQS if it is not to acknowledge failures.
-            has_ended = request is None or request.has_left_pool
-            if entry.message.acknowledged or (has_ended and entry.expires_at < now):
+            if entry.message.acknowledged:
                 self._in_flight.pop(key, None)
-            elif not has_ended and (request.is_in_pool or not self._is_stopping):
+            elif request is None or request.has_left_pool:
+                # Celery leaves a failed run's message to SQS if it is not to acknowledge failures.
+                if entry.expires_at < now:
+                    self._in_flight.pop(key, None)
+            elif request.is_in_pool or not self._is_stopping:
                 found[entry.queue].append(entry)
         return found
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from .runs import Run
+from .runs import TrackedRun
 
 #: Seconds for which a worker counts as busy after a lock had room for a run without a slot. That
 #: bridges the time until the store wakes the next one.
@@ -34,7 +34,7 @@ class Intake:
     """
 
     def __init__(self) -> None:
-        self.counted: set[Run] = set()
+        self.counted: set[TrackedRun] = set()
         #: The lock keys of the last runs that were parked while the worker did not read on.
         self._blocking: deque[str] = deque(maxlen=FLOOD_AMONG)
 
@@ -43,7 +43,7 @@ class Intake:
         count, self.counted = len(self.counted), set()
         return count
 
-    def remove(self, run: Run, goes_to_pool: bool) -> int:
+    def remove(self, run: TrackedRun, goes_to_pool: bool) -> int:
         """Note that a run leaves its line, and return by how much to change the prefetch count.
 
         For each run that goes to the pool, Celery lowers it by one.

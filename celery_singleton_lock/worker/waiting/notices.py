@@ -9,6 +9,7 @@ from ...app.events import emit, log_fields
 from ...escaping import get_logger, task_id_str
 from ...signals import lock_refused
 from ...state import StateKey
+from ..base_request import BaseRequest, options_of
 from ..brokers.base import fetched_from
 from ..startup_warnings import configured_route
 
@@ -45,7 +46,7 @@ def warn_of_priority(app: Any, task_name: str, message: Any) -> None:
         )
 
 
-def log_wait(request: Any, key: str) -> None:
+def log_wait(request: BaseRequest, key: str) -> None:
     """Log that a run waits in line. Only the first time, also send ``lock_refused``."""
     task, task_id, waiting = request.task, task_id_str(request.id), request.waiting
     is_first_time = not waiting.logged.startswith("wait")
@@ -58,5 +59,5 @@ def log_wait(request: Any, key: str) -> None:
     if is_first_time:
         warn_of_priority(task.app, task.name, request.message)
         how_long = {"waited": waiting.seconds(), "requeues": waiting.requeues}
-        options = request.lock_options
+        options = options_of(request)
         emit(lock_refused, task, options, task_id, key, outcome="wait", **how_long)

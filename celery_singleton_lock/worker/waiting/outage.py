@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from celery.worker import state
 
 from ...app.locks import AppLocks
+from ..base_request import BaseRequest
 from .timers import WaitTimers
 from .wakeups import WakeupPipe
 
@@ -23,7 +24,7 @@ TRY_EVERY = 0.2
 
 
 class _Due(NamedTuple):
-    request: Any
+    request: BaseRequest
     to_pool: Callable[[], None]
     #: When it expires, or the broker's timeout for its message is near, by the monotonic clock.
     stays_until: float
@@ -42,7 +43,7 @@ class OutageRetries:
         self._due: deque[_Due] = deque()
         self._has_timer = False
 
-    def add(self, request: Any, to_pool: Callable[[], None]) -> None:
+    def add(self, request: BaseRequest, to_pool: Callable[[], None]) -> None:
         """Call ``to_pool`` for a request whose eta has come, when it is its turn."""
         self._keep_loop_awake()
         stays_until = time.monotonic() + self._timers.longest_stay(request)

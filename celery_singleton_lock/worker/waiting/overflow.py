@@ -30,9 +30,11 @@ from ...locking.stores.terms import HEAD_START, urgency_in
 from ...messages.delivery import Delivery, publish_time, read_message_id, read_urgency
 from ...messages.headers import RESERVED, Waiting, read_pinned_key
 from ..backlog.mover import Mover, Way
+from ..base_request import BaseRequest
 from ..brokers.base import Backlog, Call, fetched_from
-from .lines import Lines
-from .runs import MOST_BYTES, MOST_BYTES_IN_LINE, Run, State, in_order
+from .lines import WorkerLines
+from .requests import request_of
+from .runs import MOST_BYTES, MOST_BYTES_IN_LINE, State, TrackedRun, in_order
 
 logger = get_logger(__name__)
 
@@ -51,7 +53,7 @@ class Decide(Protocol):
     """Calls a function with the state machine: see ``Parking._decide``."""
 
     def __call__(
-        self, event: Callable[Concatenate[Lines, P], T], /, *args: P.args, **kwargs: P.kwargs
+        self, event: Callable[Concatenate[WorkerLines, P], T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Returns what the function returns."""
 
@@ -120,7 +122,7 @@ class Overflow:
         return self._call(message, backlog, waiting), way
 
     def _way_for_message(
-        self, lines: Lines, backlog: Backlog, is_new: bool, place: int
+        self, lines: WorkerLines, backlog: Backlog, is_new: bool, place: int
     ) -> Way | None:
         line = lines.runs.line(backlog.key)
         is_last = line and line[-1].number < place
@@ -137,7 +139,7 @@ class Overflow:
         if last is None or backlog not in self._mover.backlogs:
             return False
         run = self._decide(lambda lines: lines.runs.last(backlog.key, backlog.urgency))
-        front, end = _published(run.request.message) if run else 0.0, _published(last)
+        front, end = _published(request_of(run).message) if run else 0.0, _published(last)
         return 0 < front < end and _published(message) > (front + end) / 2
 
     def _message_backlog(self, message: Any) -> Backlog | None:
@@ -168,7 +170,9 @@ class Overflow:
         urgency = read_urgency(consumer, message) if options.lock_order == "priority" else 0
         return Backlog(delivery.queue, key, urgency) if delivery.can_be_parked else None
 
-    def _way_out(self, lines: Lines, backlog: Backlog, is_new: bool, added: int = 0) -> Way | None:
+    def _way_out(
+        self, lines: WorkerLines, backlog: Backlog, is_new: bool, added: int = 0
+    ) -> Way | None:
         """Where the last run of a line has to go, with ``added`` more runs; ``None`` to stay."""
         mover, is_full = self._mover, lines.runs.parked + added > self.most
         is_late = not (is_new or mover.broker.is_sorted) and backlog in mover.backlogs
@@ -181,14 +185,16 @@ class Overflow:
             return "backlog"
         return "round" if is_full and mover.can_send_back else None
 
-    def can_make_room(self, lines: Lines, request: Any, key: str | None, place: int) -> bool:
+    def can_make_room(
+        self, lines: WorkerLines, request: BaseRequest, key: str | None, place: int
+    ) -> bool:
         """Whether a run can be parked in a full worker, because another one can leave for it."""
         line = lines.runs.line(key or "")
         if fetched_from(request.message) or (line and place < line[-1].number):
             return True
         return bool(line or lines.runs.long_lines) and self._mover.can_send_back
 
-    def trim(self, added: Run, is_new: bool) -> Run | None:
+    def trim(self, added: TrackedRun, is_new: bool) -> TrackedRun | None:
         """Shorten a line, now that one more run is parked there.
 
         Returns:
@@ -201,7 +207,9 @@ class Overflow:
             self._shed(added.key)
         return None if way else last
 
-    def _take_last(self, lines: Lines, added: Run, is_new: bool) -> tuple[Run | None, Way | None]:
+    def _take_last(
+        self, lines: WorkerLines, added: TrackedRun, is_new: bool
+    ) -> tuple[TrackedRun | None, Way | None]:
         """The run that has to leave, if any. It is taken out if there is a way for it."""
         runs, key = lines.runs, added.key
         is_full, self._has_overflown = runs.parked > self.most, False
@@ -221,12 +229,12 @@ class Overflow:
         while found := self._decide(self._take_large, key):
             self._mover.move(self._let_go(found[0]), found[1])
 
-    def _take_large(self, lines: Lines, key: str) -> tuple[list[Run], Way] | None:
+    def _take_large(self, lines: WorkerLines, key: str) -> tuple[list[TrackedRun], Way] | None:
         runs = lines.runs
         if runs.size <= MOST_BYTES:
             return None
 
-        def last_from_queue(key: str) -> Run | None:
+        def last_from_queue(key: str) -> TrackedRun | None:
             line = reversed(runs.line(key))
             return next((run for run in line if not run.is_fetched and _may_leave(run)), None)
 
@@ -242,21 +250,21 @@ class Overflow:
 
     def give_back(self, backlog: Backlog) -> None:
         """Return the runs from a backlog to its front, because its turn is over."""
-        runs = filter(_may_leave, self._decide(Lines.parked, backlog.key))
+        runs = filter(_may_leave, self._decide(WorkerLines.parked, backlog.key))
         calls = self._take(run for run in runs if _source(run) == backlog)
         if self._mover.broker.is_sorted:
             self._mover.move(calls, "backlog")
         else:
             self._mover.broker.hand_back(calls)
 
-    def _take(self, runs: Iterable[Run]) -> list[Call]:
+    def _take(self, runs: Iterable[TrackedRun]) -> list[Call]:
         """Take those of these runs out that are still parked, and return their calls in order."""
-        return self._let_go(self._decide(Lines.take, runs))
+        return self._let_go(self._decide(WorkerLines.take, runs))
 
-    def _let_go(self, runs: Iterable[Run]) -> list[Call]:
-        return [self._forget(run.request) for run in runs]
+    def _let_go(self, runs: Iterable[TrackedRun]) -> list[Call]:
+        return [self._forget(request_of(run)) for run in runs]
 
-    def _forget(self, request: Any) -> Call:
+    def _forget(self, request: BaseRequest) -> Call:
         """Have Celery forget a run that has not gone to the pool, and return its call."""
         state.task_ready(request)
         request.stop_waiting()
@@ -286,24 +294,24 @@ class Overflow:
             self._asked_at = time.monotonic()
             self._mover.if_empty(queues, partial(self._send_back, keys))
 
-    def _queues_of_surplus(self, lines: Lines, keys: Collection[str]) -> set[str]:
+    def _queues_of_surplus(self, lines: WorkerLines, keys: Collection[str]) -> set[str]:
         """The queues of these locks' runs, if those are more than the worker would prefetch."""
         runs = self._sharable(lines, keys)
         waiting = len(runs) + max(0, -lines.free_slots)
         has_surplus = 0 < self._consumer.initial_prefetch_count < waiting
         if not has_surplus or lines.intake.counted.issuperset(runs):
             return set()
-        return {run.request.delivery.queue for run in runs}
+        return {request_of(run).delivery.queue for run in runs}
 
-    def _sharable(self, lines: Lines, keys: Collection[str]) -> list[Run]:
+    def _sharable(self, lines: WorkerLines, keys: Collection[str]) -> list[TrackedRun]:
         """The runs of these locks, without those of which others can fetch more from a backlog."""
         runs = (run for key in dict.fromkeys(keys) for run in lines.runs.line(key))
         backlogs = self._mover.backlogs
-        return [run for run in runs if can_move(run.request) and _source(run) not in backlogs]
+        return [run for run in runs if can_move(request_of(run)) and _source(run) not in backlogs]
 
     def _send_back(self, keys: Collection[str], queues: Collection[str]) -> None:
         runs = sorted(self._decide(self._sharable, keys), key=in_order)
-        runs = [run for run in runs if run.request.delivery.queue in queues]
+        runs = [run for run in runs if request_of(run).delivery.queue in queues]
         if not self._mover.has_backlogs:
             # Such a line may have thousands of runs. They leave one by one, and the worker can
             # neither start them nor receive others meanwhile. So it keeps the first ones.
@@ -311,7 +319,7 @@ class Overflow:
             runs = runs[kept : kept + max(0, room)]
         self._mover.move(self._take(runs), "queue")
 
-    def sends_back_due_run(self, request: Any) -> bool:
+    def sends_back_due_run(self, request: BaseRequest) -> bool:
         """Return a run to its queue whose eta has come after an outage, if others wait for a slot.
 
         In an outage of the store, all runs are requeued with an eta, and so end up in this worker.
@@ -328,15 +336,15 @@ class Overflow:
 
     # --- the broker's timeout is near ---
 
-    def republish(self, run: Run) -> bool:
+    def republish(self, run: TrackedRun) -> bool:
         """Have a run come again with its place, before the broker delivers it again by itself."""
-        if not (can_move(run.request) and (run.is_fetched or self._mover.can_send_back)):
+        if not (can_move(request_of(run)) and (run.is_fetched or self._mover.can_send_back)):
             return False
         calls = self._take([run])
         logger.debug(
             "Task %s[%s] is being requeued before the broker redelivers it",
-            run.request.name,
-            run.request.id,
+            request_of(run).name,
+            request_of(run).id,
         )
         if run.is_fetched:
             self._mover.broker.hand_back(calls)  # to the front of its backlog
@@ -348,8 +356,8 @@ class Overflow:
 
     def take_all(self, queue: str | None = None) -> list[Call]:
         """Take the runs of one queue or of all out of their lines, and return their calls."""
-        runs = (run for run in self._decide(Lines.parked) if can_move(run.request))
-        return self._take(run for run in runs if queue in (None, run.request.delivery.queue))
+        runs = (run for run in self._decide(WorkerLines.parked) if can_move(request_of(run)))
+        return self._take(run for run in runs if queue in (None, request_of(run).delivery.queue))
 
 
 def has_waiting_tasks(app: Any) -> bool:
@@ -364,7 +372,7 @@ def has_waiting_tasks(app: Any) -> bool:
     return False
 
 
-def can_move(request: Any) -> bool:
+def can_move(request: BaseRequest) -> bool:
     """Whether a run's message is still the broker's, and of protocol 2, which has our headers."""
     return not (request.acknowledged or isinstance(request.delivery.body, tuple))
 
@@ -373,13 +381,13 @@ def _published(message: Any) -> float:
     return publish_time(read_message_id(message.properties))
 
 
-def _may_leave(run: Run) -> bool:
-    return can_move(run.request) and run.state is not State.PAUSED
+def _may_leave(run: TrackedRun) -> bool:
+    return can_move(request_of(run)) and run.state is not State.PAUSED
 
 
-def _backlog(run: Run) -> Backlog:
-    return Backlog(run.request.delivery.queue, run.key, run.urgency)
+def _backlog(run: TrackedRun) -> Backlog:
+    return Backlog(request_of(run).delivery.queue, run.key, run.urgency)
 
 
-def _source(run: Run) -> Backlog | None:
-    return fetched_from(run.request.message)
+def _source(run: TrackedRun) -> Backlog | None:
+    return fetched_from(request_of(run).message)

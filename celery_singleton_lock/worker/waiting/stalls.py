@@ -17,7 +17,6 @@ import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
 
 from ...app.events import LONG_WAIT, warn_of_deadlock
 from ...app.locks import AppLocks
@@ -28,6 +27,7 @@ from ...escaping import task_id_str
 from ...forks import without_forks
 from ...locking.stores.refusals import Refusals
 from ...messages.headers import AFTER
+from ..base_request import BaseRequest, options_of
 from ..received import ancestor_ids, running_pids
 from .dozes import Dozes
 
@@ -44,7 +44,9 @@ class StallCheck:
         dozes: The dozes of this process, with the holders that the store has named.
     """
 
-    def __init__(self, locks: AppLocks, look_again: Callable[[Any], object], dozes: Dozes) -> None:
+    def __init__(
+        self, locks: AppLocks, look_again: Callable[[BaseRequest], object], dozes: Dozes
+    ) -> None:
         self._locks, self._dozes = locks, dozes
         self._look_again = look_again
         self._due = time.monotonic() + LONG_WAIT
@@ -55,7 +57,7 @@ class StallCheck:
         #: again. For each holder, one run is enough.
         self._doubted: dict[str, str] = {}
         #: Waiting runs for which the warning was logged.
-        self._warned: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._warned: weakref.WeakSet[BaseRequest] = weakref.WeakSet()
         self._refusals = Refusals("this worker cannot detect whether waiting tasks are stuck")
 
     @property
@@ -63,7 +65,7 @@ class StallCheck:
         """Whether it is time to check again the locks for which runs have waited for long."""
         return time.monotonic() >= self._due
 
-    def check(self, waiting: Mapping[str, Sequence[Any]]) -> None:
+    def check(self, waiting: Mapping[str, Sequence[BaseRequest]]) -> None:
         """Have a thread check whether runs wait for these locks in vain.
 
         It checks :data:`MOST` locks at a time, those first that were checked longest ago.
@@ -85,7 +87,7 @@ class StallCheck:
                 partial(self._check_holders, {key: waiting[key] for key in keys})
             )
 
-    def _check_holders(self, waiting: Mapping[str, Sequence[Any]]) -> None:
+    def _check_holders(self, waiting: Mapping[str, Sequence[BaseRequest]]) -> None:
         """In a thread: check for each lock's holder whether runs wait in vain.
 
         The answer to a report names a holder, which may have left since. The store is asked only
@@ -105,12 +107,12 @@ class StallCheck:
         finally:
             self._is_checking = False
 
-    def _is_suspect(self, key: str, holder: Holder, requests: Sequence[Any]) -> bool:
+    def _is_suspect(self, key: str, holder: Holder, requests: Sequence[BaseRequest]) -> bool:
         first = requests[0]
         is_overdue = exceeded_time(first.task, key, holder, first.time_limits) > 0
         return is_overdue or bool(self._stalled_waiters(key, holder, requests))
 
-    def _judge(self, key: str, holder: Holder, requests: Sequence[Any]) -> None:
+    def _judge(self, key: str, holder: Holder, requests: Sequence[BaseRequest]) -> None:
         """Act if ``requests`` may wait for ever for this holder's lock.
 
         If the holder runs and is an ancestor of a waiting run, warn of a deadlock, once per run. If
@@ -126,7 +128,9 @@ class StallCheck:
                 self._doubted[key] = holder.task_id
                 self._look_again(request)
 
-    def _stalled_waiters(self, key: str, holder: Holder, requests: Sequence[Any]) -> Sequence[Any]:
+    def _stalled_waiters(
+        self, key: str, holder: Holder, requests: Sequence[BaseRequest]
+    ) -> Sequence[BaseRequest]:
         """The runs for which :meth:`_judge` has to act."""
         if holder.state == "held":
             return [
@@ -135,7 +139,7 @@ class StallCheck:
         is_new_holder = self._doubted.get(key) != holder.task_id
         return requests[:1] if is_new_holder and self._seems_over(key, holder, requests[0]) else ()
 
-    def _seems_over(self, key: str, holder: Holder, request: Any) -> bool:
+    def _seems_over(self, key: str, holder: Holder, request: BaseRequest) -> bool:
         """Whether the lock may be kept for a run that has ended.
 
         That depends on whether the run stores its outcome, which ``holder`` does not say, so this
@@ -146,14 +150,14 @@ class StallCheck:
                 is_orphaned(
                     self._locks,
                     request.task,
-                    request.lock_options,
+                    options_of(request),
                     KeptLock(key, holder, holder.since, is_stored),
                 )
                 for is_stored in (True, False)
             )
 
 
-def _is_ancestor(holder: Holder, request: Any) -> bool:
+def _is_ancestor(holder: Holder, request: BaseRequest) -> bool:
     """Whether the holder has published the waiting run, directly or through other runs."""
     ancestors = [
         ancestor for ancestor in (*ancestor_ids(request), request.root_id) if ancestor != request.id

@@ -11,6 +11,7 @@ from celery import bootsteps
 
 from ...app.locks import AppLocks
 from ...options.lock_options import is_enabled
+from ..base_request import BaseRequest
 from ..brokers.base import fetched_from
 from ..brokers.limits import learn_from_errors
 from ..brokers.redis_restore import EarlyRestoreStep
@@ -79,12 +80,12 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
     """
     to_pool, to_pool_when_due = consumer.on_task_request, consumer.apply_eta_task
 
-    def handle(request: Any) -> None:
+    def handle(request: BaseRequest) -> None:
         parking = get_parking(consumer)
         if not (parking and parking.try_park(request)):
             consumer.on_task_request(request)
 
-    def apply_eta_task(request: Any) -> None:
+    def apply_eta_task(request: BaseRequest) -> None:
         parking = get_parking(consumer)
         if parking:
             if parking.overflow.sends_back_due_run(request):
@@ -117,7 +118,7 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
 def outage_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Any:
     """Make a strategy under which the runs that an outage has delayed take turns."""
 
-    def when_due(to_pool: Callable[..., None], request: Any, *args: Any) -> None:
+    def when_due(to_pool: Callable[..., None], request: BaseRequest, *args: Any) -> None:
         parking = get_parking(consumer)
         if parking and request.waiting.away_since is not None:
             parking.outage_retries.add(request, partial(to_pool, request, *args))

@@ -15,9 +15,11 @@ from ...locking.store_lease import HEARTBEAT_INTERVAL
 from ...messages.broker import read_visibility_timeout
 from ...options.lock_options import longest_wait
 from ...options.policies import LONGEST_DELAY
+from ..base_request import BaseRequest, options_of
 from ..brokers.limits import known_ack_timeout
 from .reporter import WaitReporter
-from .runs import Run
+from .requests import request_of
+from .runs import TrackedRun
 
 #: Seconds before the end of a run's wait in which its process does not doze. If the store has
 #: fallen silent, a report finds that out in this time, and the outage does not count as waiting.
@@ -47,32 +49,35 @@ class WaitTimers:
     """
 
     def __init__(
-        self, consumer: Any, reporter: WaitReporter, on_due: Callable[[Any, Run], None]
+        self,
+        consumer: Any,
+        reporter: WaitReporter,
+        on_due: Callable[[BaseRequest, TrackedRun], None],
     ) -> None:
         self._consumer, self._reporter, self._on_due = consumer, reporter, on_due
         self._is_amqp = consumer.connection.transport.driver_type == "amqp"
-        self._stays: dict[Run, _Stay] = {}
+        self._stays: dict[TrackedRun, _Stay] = {}
 
-    def start(self, run: Run, found_pause: bool) -> None:
+    def start(self, run: TrackedRun, found_pause: bool) -> None:
         """Begin the wait of a run."""
-        longest, patience = self.longest_stay(run.request), self._patience(run.request)
+        longest, patience = self.longest_stay(request_of(run)), self._patience(request_of(run))
         if found_pause:  # by then, the store has answered whether the lock is still paused
             patience = max(patience, 2 * HEARTBEAT_INTERVAL)
         before = self._reporter.out_of_reach_for(run.key)
         self._stays[run] = _Stay(time.monotonic() + longest, before)
         self._schedule(run, min(longest, patience, FIRST_TIMER))
 
-    def _schedule(self, run: Run, seconds: float) -> None:
+    def _schedule(self, run: TrackedRun, seconds: float) -> None:
         if seconds > ALERT_AT_THE_END + HEARTBEAT_INTERVAL:
             seconds -= ALERT_AT_THE_END  # extend() sets another timer for the rest
         else:
             self._reporter.dozes.end(run.key, alert_for=seconds)
         # With the request first, so that `celery inspect scheduled` lists the run.
-        entry = self._consumer.timer.call_after(seconds, self._on_due, (run.request, run))
+        entry = self._consumer.timer.call_after(seconds, self._on_due, (request_of(run), run))
         self._stays[run].entry = entry
-        note_timer_entry(run.request, entry)
+        note_timer_entry(request_of(run), entry)
 
-    def stop(self, run: Run) -> float:
+    def stop(self, run: TrackedRun) -> float:
         """End the wait of a run. Returns the seconds of it in which no run could get the lock."""
         uncounted = self._uncounted(run)
         if (entry := self._stays.pop(run).entry) is not None:
@@ -86,7 +91,7 @@ class WaitTimers:
         for run in list(self._stays):
             self.stop(run)
 
-    def note_due(self, run: Run) -> bool:
+    def note_due(self, run: TrackedRun) -> bool:
         """Note that a run's timer is due. Returns whether only the broker's timeout is near."""
         if run not in self._stays:
             return False
@@ -94,7 +99,7 @@ class WaitTimers:
         stay.entry = None  # with gevent, it is the greenlet that runs this
         return stay.until <= time.monotonic() and self._patience_left(run) > 0
 
-    def extend(self, run: Run, is_renewed: bool) -> bool:
+    def extend(self, run: TrackedRun, is_renewed: bool) -> bool:
         """Set the next timer of a run that may stay, or return False.
 
         ``is_renewed``: the broker's timeout for its message has begun anew.
@@ -103,23 +108,23 @@ class WaitTimers:
             return False
         stay, now = self._stays[run], time.monotonic()
         if is_renewed:
-            stay.until = now + self.longest_stay(run.request)
+            stay.until = now + self.longest_stay(request_of(run))
         if (left := min(self._patience_left(run), stay.until - now)) > 0:
             self._schedule(run, left)
         return left > 0
 
-    def _patience_left(self, run: Run) -> float:
+    def _patience_left(self, run: TrackedRun) -> float:
         """How much longer a run may wait. A pause or an outage makes that longer."""
-        left = self._patience(run.request, self._uncounted(run))
+        left = self._patience(request_of(run), self._uncounted(run))
         if self._reporter.is_out_of_reach(run.key):
             left = max(left, LONGEST_DELAY)
-        return min(left, _seconds_to_expiry(run.request))
+        return min(left, _seconds_to_expiry(request_of(run)))
 
-    def _uncounted(self, run: Run) -> float:
+    def _uncounted(self, run: TrackedRun) -> float:
         before = self._stays[run].out_of_reach_before
         return max(0.0, self._reporter.out_of_reach_for(run.key) - before)
 
-    def longest_stay(self, request: Any) -> float:
+    def longest_stay(self, request: BaseRequest) -> float:
         """Seconds for which the run may be parked at most, even if its lock is still held."""
         options = self._consumer.connection.transport_options
         limit = request.delivery.visibility_timeout or read_visibility_timeout(options)
@@ -133,14 +138,14 @@ class WaitTimers:
         """Cached, because Celery is slow to look up a setting that is not set."""
         return longest_wait(self._consumer.app)
 
-    def _patience(self, request: Any, uncounted: float = 0.0) -> float:
+    def _patience(self, request: BaseRequest, uncounted: float = 0.0) -> float:
         """Seconds that the run may still wait. ``uncounted`` seconds of its wait do not count."""
         longest = self._longest_wait
-        timeout = request.lock_options and request.lock_options.lock_wait_timeout
+        timeout = options_of(request).lock_wait_timeout
         if timeout is not None:
             longest = min(longest, timeout)
         return max(0.0, longest - request.waiting.seconds() + uncounted)
 
 
-def _seconds_to_expiry(request: Any) -> float:
+def _seconds_to_expiry(request: BaseRequest) -> float:
     return request.expires.timestamp() - time.time() if request.expires else math.inf

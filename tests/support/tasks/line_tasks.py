@@ -16,7 +16,7 @@ import logging
 import math
 import signal
 import time
-from functools import partial
+from functools import partial, partialmethod
 from types import SimpleNamespace
 
 from celery.exceptions import Reject
@@ -49,13 +49,13 @@ if "quits_on" in app.conf:
     task_received.connect(_quit)
 
 
-def _stop_and_wake(*args, wake=parking.Lines.wake):
+def _stop_and_wake(lines, wake, *args):
     signal.raise_signal(signal.Signals[app.conf.signal_at_wakeup])
-    wake(*args)
+    wake(lines, *args)
 
 
 if "signal_at_wakeup" in app.conf:
-    parking.Lines.wake = _stop_and_wake
+    parking.WorkerLines.wake = partialmethod(_stop_and_wake, parking.WorkerLines.wake)
 
 
 def _with_late_answer(run_script):

@@ -80,7 +80,6 @@ class Message:
 class Run(parked_fleet.Run):
     """The request that a worker makes of a message."""
 
-    deck = SimpleNamespace(note_turn=id)
     is_accepted = False
 
     def __init__(self, worker, message):

@@ -12,7 +12,7 @@ from celery_singleton_lock import ConfigurationError, DuplicateTaskError, Single
 from celery_singleton_lock.app.hooks import ReceiveHooks
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body.conflict import ConflictHooks
-from celery_singleton_lock.body.start import RunHooks
+from celery_singleton_lock.body.run import RunHooks
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.operations import Operation

@@ -10,7 +10,7 @@ from celery_singleton_lock.locking.stores.base import ON_DECK_FOR
 from celery_singleton_lock.locking.stores.terms import HEAD_START
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog.fetcher import Fetcher
-from celery_singleton_lock.worker.waiting.lines import Lines
+from celery_singleton_lock.worker.waiting.lines import WorkerLines
 from celery_singleton_lock.worker.waiting.overflow import Overflow
 from simulated_fleet import BROKERS, Fleet
 
@@ -323,7 +323,7 @@ FAULTS = {
         "it starves",
     ),
     "intake": (
-        (Lines, "_is_busy", lambda _: False),
+        (WorkerLines, "_is_busy", lambda _: False),
         a_busy_worker_leaves_calls_in_the_broker_for_an_added_one,
         "it hoards",
     ),

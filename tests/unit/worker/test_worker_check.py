@@ -9,6 +9,7 @@ from celery import Celery
 from celery.worker import state as worker_state
 
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.worker.shutdown import ShutdownStep
 from celery_singleton_lock.worker.worker_check import StoreCheck
 
 
@@ -19,7 +20,7 @@ def test_runs_that_wait_are_notified_of_each_kind_of_shutdown(kind):
     worker = SimpleNamespace(app=app, pool_cls="solo")
     assert not AppLocks.of(app).is_stopping()
 
-    getattr(StoreCheck(worker), kind)(worker)
+    getattr(ShutdownStep(worker), kind)(worker)
 
     assert AppLocks.of(app).is_stopping()
 

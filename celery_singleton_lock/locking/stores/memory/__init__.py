@@ -41,7 +41,7 @@ from .admission import Admission
 from .entries import Entries, Entry, min_hold_left
 from .hand_over import HandOver
 from .history import History
-from .lines import Lines
+from .lines import StoredLines
 from .reserve import Reserver
 from .steps import Workflows
 from .successes import add_success, covering_success
@@ -77,7 +77,7 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows, KnowsCalls):
         clock, self._epoch = self._clock, epoch
         self._entries, self._history = Entries(clock), History()
         self._admission = Admission(clock, self._entries)
-        self._lines = Lines(clock, self._admission)
+        self._lines = StoredLines(clock, self._admission)
         #: Key of an operation → the data of its feature.
         self._records: dict[str, Record] = {}
         data = self._entries, self._lines, self._admission

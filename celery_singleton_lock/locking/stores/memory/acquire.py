@@ -22,7 +22,7 @@ from .admission import Admission
 from .entries import NOBODY, Entries, Entry, as_holder, is_newer, is_with_itself
 from .hand_over import HandOver
 from .history import History
-from .lines import Lines
+from .lines import StoredLines
 from .successes import covering_success
 
 
@@ -32,7 +32,7 @@ class Acquirer:
 
     _clock: Callable[[], float]
     _entries: Entries
-    _lines: Lines
+    _lines: StoredLines
     _admission: Admission
     _history: History
     _hand_over: HandOver

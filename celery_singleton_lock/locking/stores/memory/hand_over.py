@@ -10,7 +10,7 @@ from ..base import ANNOUNCED_WITHIN, BRIEF_HOLD, FOLLOW_UP_FOR, FOR_DECK, HANDED
 from ..terms import seats_in
 from .admission import Admission
 from .entries import NOBODY, Entries, Entry, as_holder
-from .lines import Lines, StandingPlace
+from .lines import StandingPlace, StoredLines
 from .wakeups import Wakeups
 
 
@@ -20,7 +20,7 @@ class HandOver:
 
     _clock: Callable[[], float]
     _entries: Entries
-    _lines: Lines
+    _lines: StoredLines
     _admission: Admission
     _wakeups: Wakeups
 

@@ -73,7 +73,7 @@ class StandingPlace:
         return waiters
 
 
-class Lines:
+class StoredLines:
     """The lines of all locks."""
 
     def __init__(self, clock: Callable[[], float], admission: Admission) -> None:

@@ -10,7 +10,7 @@ from ..base import UNSTORED, UNSURE, Claimant, Place, Reservation, is_same_call
 from ..calls import QueuedCall
 from .entries import NOBODY, Entries, Entry, as_holder, min_hold_left
 from .hand_over import HandOver
-from .lines import Lines
+from .lines import StoredLines
 
 
 @dataclass
@@ -19,7 +19,7 @@ class Reserver:
 
     _clock: Callable[[], float]
     _entries: Entries
-    _lines: Lines
+    _lines: StoredLines
     _hand_over: HandOver
 
     def reserve(self, key: str, claimant: Claimant, seconds: float) -> Reservation:

@@ -1,0 +1,213 @@
+"""What the worker's main process knows of a run, and what it can do with the run's lock.
+
+``SingletonRequest`` fills this in, and hands itself to the rest of ``worker/``. Those modules know
+it only as a :class:`BaseRequest`, so that no import runs in a circle.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any
+
+from ..app.locks import AppLocks
+from ..escaping import task_id_str
+from ..forks import without_forks
+from ..internals import pool_result, request_context
+from ..locking.keys import lock_of_call
+from ..locking.stores.base import Claim, Claimant, Mark, Place
+from ..locking.stores.terms import PLAIN
+from ..messages.delivery import DELIVERY, Delivery
+from ..messages.headers import (
+    Waiting,
+    read_reserved_key,
+    read_reserved_keys,
+)
+from ..options.lock_options import LockOptions, ignores_result
+from .reporting import ReportingRequest
+
+
+class BaseRequest(ReportingRequest):
+    """The part of our request that depends on no other part of the worker."""
+
+    #: How the run's message was delivered.
+    delivery: Delivery
+    #: How long the run has waited for its lock. ``Parking`` updates it.
+    waiting = Waiting()
+    #: The options of the run's task; ``None`` if that takes no lock.
+    lock_options: LockOptions | None = None
+    #: The run's limit and rates, as far as this process knows them.
+    terms = PLAIN
+    #: Its priority, if its task has ``lock_order="priority"``: see ``locking/stores/terms``.
+    urgency = 0
+    #: Whether the run was given to the pool, which may not have a slot for it yet.
+    is_in_pool = False
+    #: Whether it has ended, was requeued, or will never start.
+    has_left_pool = False
+    #: Whether the run was requeued from its slot without its lock.
+    was_refused = False
+
+    _owner_token: str
+    #: Celery's consumer; ``None`` outside a worker.
+    _its_consumer: Any
+    #: The locks of the app; ``None`` if the run takes no lock.
+    _locks: AppLocks | None = None
+
+    @property
+    def lock_limit(self) -> int:
+        """How many runs may have the run's lock at once."""
+        return self.terms.limit
+
+    @property
+    def may_have_its_lock(self) -> bool:
+        """Whether the lock may be kept for this run: since its publish, or for it as a retry."""
+        is_reserved = read_reserved_key(self.delivery.headers) == self.delivery.key
+        return bool(self.request_dict.get("retries") or is_reserved)
+
+    @cached_property
+    def call_fingerprint(self) -> str:
+        """Which call this is, for the store.
+
+        The store compares it with duplicates that ask while the lock is handed to this run.
+        """
+        options = self.lock_options
+        if options is None or not options.compares_calls:
+            return ""
+        try:
+            with without_forks():
+                is_result_ignored = ignores_result(self.task, vars(request_context(self)))
+            may_expire = self.expires is not None
+            return options.call_fingerprint(
+                "", self.args, self.kwargs, is_result_ignored, may_expire
+            )
+        except Exception:  # arguments from the wire can be anything, and must not end the worker
+            return ""
+
+    @property
+    def has_reported(self) -> bool:
+        """Whether the pool has the outcome of this run, or has forgotten the run since."""
+        result = pool_result(self)
+        return result is None or result.ready()
+
+    def change_delivery(self, **changes: Any) -> None:
+        """Change fields of the :class:`Delivery`, before the run goes to the pool."""
+        self.delivery = self.delivery._replace(**changes)
+        self._pass_to_child()
+
+    def _pass_to_child(self) -> None:
+        """Put the :class:`Delivery` into what Celery sends to the process of the body."""
+        # In the properties, because these reach the child and, unlike headers, do not go out with a
+        # retry. As a plain tuple, because to pickle an instance of a class costs half as much as
+        # all that Celery sends.
+        sent = self.request_dict
+        sent["properties"] = {**sent["properties"], DELIVERY: tuple(self.delivery)}
+
+    def call_later(self, seconds: float, function: Callable[[], object]) -> None:
+        """Have the worker's timer call ``function``, which must not block."""
+        if self._its_consumer:
+            self._its_consumer.timer.call_after(seconds, function)
+
+    # --- what happens to it; SingletonRequest has the code ---
+
+    def prepare_for_pool(self, was_woken: bool, is_on_deck: bool) -> None:
+        """The run goes to the pool after it was parked.
+
+        ``was_woken`` says that the lock was handed to it, so that it is first in line.
+        """
+        raise NotImplementedError
+
+    def note_turn(self) -> None:
+        """The lock was handed to the run while it was on deck."""
+        raise NotImplementedError
+
+    def stop_waiting(self) -> None:
+        """The run starts, is revoked or is moved."""
+        raise NotImplementedError
+
+    def give_up(self) -> None:
+        """The run will not start. Does nothing if it has."""
+        raise NotImplementedError
+
+    def note_end(self, will_run_again: bool = False, is_refused: bool = False) -> None:
+        """The run has ended, in any way."""
+        raise NotImplementedError
+
+    # --- its lock ---
+
+    def lock_claim(self, locks: AppLocks) -> Claim | None:
+        """What it takes to renew or release the run's lock; ``None`` if the run has no lock key.
+
+        As a rule, the key comes from the message. If ``lock_args`` is a callable, the child derives
+        the key, and leaves it in shared memory. Until it has, this process tries the callable.
+        """
+        key, options = self.delivery.key, self.lock_options
+        if options is None:
+            return None
+        if not key and self.worker_pid and (of_child := self.child_key(self.worker_pid)):
+            return Claim(*of_child, options.lock_ttl)
+        key = key or self._derived_key(options, locks.address.key_prefix)
+        return Claim(key, self._owner_token, options.lock_ttl) if key else None
+
+    def child_key(self, pid: int) -> tuple[str, str] | None:
+        """The lock key and the owner token that the child ``pid`` has derived, if it has."""
+        return self._locks.shared.child_keys.read(pid, self._owner_token) if self._locks else None
+
+    def _derived_key(self, options: LockOptions, prefix: str) -> str | None:
+        try:
+            return options.key(prefix, self.args, self.kwargs, self.message.headers)
+        except Exception:  # arguments from the wire can be anything, and must not end the worker
+            return None  # the child gets the same error, and the run fails with it
+
+    def release_in_store(self, claim: Claim, mark: Mark | None) -> bool:
+        """Release the lock of a run whose child is dead. ``may_wait``: it may still be in line."""
+        store = AppLocks.of(self.app).store
+        return store.release(claim.key, claim.owner_token, may_wait=True, mark=mark)
+
+    def free_kept_locks(self, is_retried: bool = False) -> None:
+        """Free what is kept for this run, or for its retry, because that will not start."""
+        options, locks = self.lock_options, self._locks
+        if options is None or locks is None:
+            return
+        headers = self.delivery.headers
+        waiting = Waiting.from_headers(headers)
+        for reserved in read_reserved_keys(headers):
+            locks.cancel(reserved, self.id, options.lock_min_hold_from_start)
+        has_tried = is_retried or self.request_dict.get("retries")
+        is_held = options.lock_on_retry == "hold" and has_tried
+        is_for_copy = options.lock_scope == "one_in_total"
+        # The lock may also be kept for this run because it is the newest. A run with a place
+        # has to leave the line.
+        if not (is_held or is_for_copy or waiting.place or options.policy.latest_wins):
+            return
+        claim = self.lock_claim(locks)
+        if claim is not None:
+            place = Place(waiting.place) if waiting.place else None
+            locks.cancel(claim.key, self.id, options.lock_min_hold_from_start, place)
+
+    def keep_lock_for_redelivery(self) -> None:
+        """Keep duplicates out of the queue until the next delivery of the message has started.
+
+        If that delivery may be parked, the lock must not be kept for it: no release would wake it,
+        and the whole line would stand still. Then the call gets its own reservation back.
+        """
+        options, locks = self.lock_options, self._locks
+        claim = self.lock_claim(locks) if locks else None
+        if not (options and locks and claim):
+            return
+        delivery = self.delivery
+        reserved = read_reserved_key(delivery.headers)
+        has_place = Waiting.from_headers(delivery.headers).place > 0
+        joins_line = options.on_conflict == "wait" and not self.may_have_its_lock
+        may_be_parked = delivery.key and delivery.can_be_parked and (has_place or joins_line)
+        if not may_be_parked:
+            locks.store.hold(claim.key, claim.owner_token, options.lock_reservation_ttl)
+        elif reserved and lock_of_call(reserved):
+            call = Claimant(task_id_str(self.id), self.hostname, os.getpid(), self.call_fingerprint)
+            locks.store.reserve(reserved, call, options.lock_reservation_ttl)
+
+
+def options_of(request: BaseRequest) -> LockOptions:
+    """The options of a run that is known to take a lock, for example because it has a lock key."""
+    assert request.lock_options is not None
+    return request.lock_options
