@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 from celery.worker.request import Request
@@ -21,7 +21,7 @@ from .app.locks import AppLocks
 from .app.task_pauses import TaskPauses
 from .callers.outcomes import DISCARDED, fail_after_discarded
 from .errors import ConfigurationError, StoreError
-from .escaping import escape
+from .escaping import escape, get_logger
 from .internals import request_context
 from .locking.keys import covers, name_and_digest
 from .locking.stores.base import ON_DECK_FOR, Place
@@ -31,6 +31,8 @@ from .worker.backlog.survey import count_backlogs
 from .worker.brokers.access import default_queues
 from .worker.brokers.base import MOVED_AT_ONCE, Backlog, Broker, Call
 from .worker.remote_command import COMMAND, broadcast, may_use_broker, why_no_remote_control
+
+logger = get_logger(__name__)
 
 #: How often backlogs and workers are emptied at most. A call that is on its way from one to the
 #: other is found the next time, but a steady stream of new calls must not keep this from ending.
@@ -185,8 +187,12 @@ class Discard:
                 self._broker.drop([call])
                 ended += 1
         except BaseException:
-            with suppress(Exception):  # then the broker delivers them again by itself
+            try:
                 self._broker.put_back(calls[ended:])
+            except Exception as error:  # noqa: BLE001 -- the first error is the one to raise
+                logger.debug(
+                    "Could not put calls back, so the broker will redeliver them: %r", error
+                )
             raise
 
     def _end(self, call: Call) -> None:

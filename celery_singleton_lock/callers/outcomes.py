@@ -202,7 +202,8 @@ def _claim_chord_part(task: Any, part: Context) -> bool:
         key = task.backend.get_key_for_group(part.group, f".{part.id}")
         # If redis-py has sent the first command twice, the token that is there is our own.
         return bool(client.set(key, token, nx=True, ex=CHORD_CLAIM_TTL) or client.get(key) == token)
-    except Exception:
+    except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
+        logger.debug("Could not claim the chord part of task %s: %r", part.id, error)
         return True  # the result backend is no Redis, or is down
 
 

@@ -12,6 +12,10 @@ from celery import states
 from celery.app import backends
 from celery.backends.base import DisabledBackend
 
+from ..escaping import get_logger
+
+logger = get_logger(__name__)
+
 
 class StoredOutcome(NamedTuple):
     """What the result backend says about a run.
@@ -67,7 +71,8 @@ def result_timestamp(task: Any, task_id: str, default: float) -> float:
         moment = task.backend.get_task_meta(task_id).get("date_done")
         if isinstance(moment, str):
             moment = datetime.fromisoformat(moment)
-    except Exception:
+    except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
+        logger.debug("Could not read when task %s ended: %r", task_id, error)
         return default  # the backend is down by now, or has a date of another form
     if moment is None:
         return default
@@ -98,7 +103,8 @@ def run_id_with_snapshots(task: Any) -> str:
     try:
         info = task.backend.client.info()
         return "" if info["aof_enabled"] else str(info["run_id"])
-    except Exception:
+    except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
+        logger.debug("Could not ask the result backend whether it is a Redis with AOF: %r", error)
         return ""
 
 
@@ -107,7 +113,8 @@ def stored_outcome(task: Any, task_id: str) -> StoredOutcome:
     try:
         meta = task.backend.get_task_meta(task_id)
         return StoredOutcome(meta["status"], meta.get("result"))
-    except Exception:
+    except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
+        logger.debug("Could not read the result of task %s: %r", task_id, error)
         return StoredOutcome(None, None)  # no backend answers, or the error cannot be rebuilt here
 
 
@@ -144,5 +151,6 @@ def stored_state(task: Any, task_id: str) -> str | None:
         return None  # nothing is stored, and Celery would log a warning about the look
     try:
         return cast(str, task.backend.get_state(task_id))
-    except Exception:
+    except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
+        logger.debug("Could not read the state of task %s: %r", task_id, error)
         return None  # there is no result backend, or none that can be asked, or it is down

@@ -153,7 +153,7 @@ def call_with_timeout(question: Callable[[], T], seconds: float) -> Future[T]:
     def ask() -> None:
         try:
             answer.set_result(question())
-        except Exception as error:  # noqa: BLE001 - result() raises it again
+        except Exception as error:  # noqa: BLE001 -- result() raises it again
             answer.set_exception(error)
 
     thread = threading.Thread(target=copy_context().run, args=[ask], daemon=True)

@@ -247,7 +247,7 @@ def _import_tasks_once(app: Any) -> str:
     """Import the tasks, whose options are needed to judge locks. Returns any problem."""
     try:
         import_tasks(app)
-    except Exception as error:  # noqa: BLE001 - they may need what only workers have installed
+    except Exception as error:  # noqa: BLE001 -- they may need what only workers have installed
         return (
             f"This process could not import all tasks ({type(error).__name__}: {error}), so limits "
             "may be missing here, and dead holders may only show as silent."

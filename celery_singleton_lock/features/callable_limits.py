@@ -8,7 +8,6 @@ park its run. That run calls the callable in its slot, and has the header if it 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,6 +16,7 @@ from celery import current_task
 from ..body.run import Run, RunHooks
 from ..callers.outcomes import fail_downstream
 from ..errors import ConfigurationError
+from ..escaping import get_logger
 from ..locking.stores.base import LockRequest
 from ..locking.stores.terms import Terms, secret_in
 from ..messages.headers import TERMS, read_terms
@@ -26,6 +26,8 @@ from ..options.names import declared_option, setting_name
 from ..options.registry import Feature
 from ..options.signatures import check_takes_arguments, first_name
 from ..publishing.reservations import Call, PublishHooks
+
+logger = get_logger(__name__)
 
 _POLICY_SETTING = "singleton_on_conflict"
 
@@ -90,8 +92,14 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
             headers[TERMS] = self.call_terms(call.options, call.args, call.kwargs).token("")
         elif current_task:  # else this is the main process
             # An error would lose the retry, or the rest of a chain. Its run asks again instead.
-            with suppress(Exception):
+            try:
                 headers[TERMS] = self.call_terms(call.options, call.args, call.kwargs).token("")
+            except Exception as error:  # noqa: BLE001 -- it is the user's code
+                logger.debug(
+                    "A callable limit or rate of task %s raised %s",
+                    call.options.task_name,
+                    type(error).__name__,
+                )
 
     def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
         if self.message_terms(run.options, run.headers) is not None:

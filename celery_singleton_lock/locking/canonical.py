@@ -107,7 +107,7 @@ def _decoded(envelope: Mapping[Any, Any]) -> Any:
     """The value that kombu decodes from ``{"__type__": …, "__value__": …}``."""
     try:
         return kombu_decode(dict(envelope))
-    except Exception:
+    except Exception:  # noqa: BLE001 -- it may be the user's code
         raise NoCanonicalFormError(
             "contains a mapping with the keys __type__ and __value__, which Celery's JSON "
             "serializer could not decode"
@@ -168,7 +168,7 @@ def _reduced(value: Any, reducer: Callable[[], Any]) -> Any:
     """Call ``reducer``, the value's ``__json__`` method. Of an error, only the type is named."""
     try:
         return reducer()
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001 -- it may be the user's code
         raise NoCanonicalFormError(
             f"contains a value of type {type_name(value)}, whose __json__ raised {type_name(error)}"
         ) from None

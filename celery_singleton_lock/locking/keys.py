@@ -401,7 +401,7 @@ class _BoundArguments:
             reason = str(error)
         except RecursionError:
             reason = "contains itself, or is nested too deeply"
-        except Exception as error:  # from a class of the user. Its message may quote the value
+        except Exception as error:  # noqa: BLE001 -- the user's; its text may quote the value
             reason = f"contains a value whose conversion for the lock key raised {type_name(error)}"
         raise KeyDerivationError(self._task_name, argument, reason)
 
@@ -433,7 +433,7 @@ class _BoundArguments:
         args, kwargs = self._parameters.for_callable(self._args, self._kwargs)
         try:
             chosen = lock_args(*args, **kwargs)
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 -- it is the user's code
             # Leave out the error itself, because its message may quote an argument. Name the line
             # in the user's callable, even if a library that it calls has raised the error. A
             # builtin has no line.

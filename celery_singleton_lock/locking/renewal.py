@@ -221,7 +221,7 @@ class LeaseRenewer:
         asked_at = self._clock()
         try:
             answers: Sequence[bool] = store.renew_many([renewal.lease.claim for renewal in due])
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 -- this thread has to survive
             self._postpone(due, error, asked_at)
             return
         is_all_answered = True
@@ -229,7 +229,7 @@ class LeaseRenewer:
             try:
                 if not is_ours and self._restore(renewal):
                     continue
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001 -- this thread has to survive
                 self._postpone([renewal], error, asked_at)
                 is_all_answered = False
                 continue
@@ -308,7 +308,7 @@ class LeaseRenewer:
         )
         try:
             cast(StoreLease, renewal.lease).release()  # a ChildLease is never abandoned
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 -- this thread has to survive
             logger.warning(
                 "%s. Could not release %s, so it will expire after its TTL",
                 error,

@@ -12,13 +12,15 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from ..errors import StoreError
+from ..escaping import get_logger
 from ..mutexes import new_mutex
+
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 
@@ -106,6 +108,8 @@ async def to_the_end(future: Future[T]) -> T:
     try:
         return await asyncio.wrap_future(future)
     except asyncio.CancelledError:
-        with suppress(Exception):
+        try:
             await asyncio.wrap_future(future)
+        except Exception as error:  # noqa: BLE001 -- the cancellation is what to raise
+            logger.debug("A call to the store failed after its caller was cancelled: %r", error)
         raise

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import datetime, timedelta, timezone
 from typing import Any, NoReturn
 
@@ -179,7 +179,7 @@ def _is_broker_up(app: Any) -> bool:
             connection.ensure_connection(max_retries=1 + len(connection.alt), interval_start=0)
         except SoftTimeLimitExceeded:
             raise
-        except Exception as error:  # a broker that refuses the password is up
+        except Exception as error:  # noqa: BLE001 -- a broker that refuses the password is up
             return not isinstance(error, (OperationalError, *connection.connection_errors))
     return True
 
@@ -280,8 +280,10 @@ def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str
     if queue and producer.connection.transport.driver_type == "redis":
         # Tasks publish over this connection too. If it breaks before their queue is declared on it,
         # kombu reconnects but keeps the old channel, so a retry would fail with an AttributeError.
-        with suppress(Exception):  # the run is in its queue
+        try:
             producer.maybe_declare(queue)  # type: ignore[no-untyped-call]
+        except Exception as error:  # noqa: BLE001 -- the run is in its queue already
+            logger.debug("Could not declare queue %s after a requeue: %r", queue.name, error)
 
 
 def _publish_confirmed(

@@ -9,7 +9,10 @@ from functools import partialmethod
 from typing import Any
 
 from ..errors import ConfigurationError
+from ..escaping import get_logger
 from ..locking.binding import Parameters
+
+logger = get_logger(__name__)
 
 _ANY = inspect.Signature(
     [
@@ -65,7 +68,8 @@ def _with_own_default(parameter: inspect.Parameter) -> inspect.Parameter:
         return parameter  # a sentinel has to stay the object with which lock_args compares
     try:
         return parameter.replace(default=copy.deepcopy(parameter.default))
-    except Exception:
+    except Exception as error:  # noqa: BLE001 -- it calls the user's code
+        logger.debug("Could not copy the default of %s: %s", parameter.name, type(error).__name__)
         return parameter  # what cannot be copied has no canonical form either
 
 

@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any
 
 from ..app.locks import AppLocks
-from ..escaping import task_id_str
+from ..escaping import get_logger, task_id_str
 from ..forks import without_forks
 from ..internals import pool_result, request_context
 from ..locking.keys import lock_of_call
@@ -26,6 +26,8 @@ from ..messages.headers import (
 )
 from ..options.lock_options import LockOptions, ignores_result
 from .reporting import ReportingRequest
+
+logger = get_logger(__name__)
 
 
 class BaseRequest(ReportingRequest):
@@ -81,7 +83,10 @@ class BaseRequest(ReportingRequest):
             return options.call_fingerprint(
                 "", self.args, self.kwargs, is_result_ignored, may_expire
             )
-        except Exception:  # arguments from the wire can be anything, and must not end the worker
+        except Exception as error:  # noqa: BLE001 -- no message may end the worker
+            logger.debug(
+                "Could not compare the arguments of task %s: %s", self.id, type(error).__name__
+            )
             return ""
 
     @property
@@ -156,7 +161,7 @@ class BaseRequest(ReportingRequest):
     def _derived_key(self, options: LockOptions, prefix: str) -> str | None:
         try:
             return options.key(prefix, self.args, self.kwargs, self.message.headers)
-        except Exception:  # arguments from the wire can be anything, and must not end the worker
+        except Exception:  # noqa: BLE001 -- no message may end the worker
             return None  # the child gets the same error, and the run fails with it
 
     def release_in_store(self, claim: Claim, mark: Mark | None) -> bool:

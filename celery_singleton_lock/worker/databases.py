@@ -8,17 +8,30 @@ restart of the database, each such use would fail until the worker is restarted.
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
+from typing import Any
+
+from ..escaping import get_logger
+
+logger = get_logger(__name__)
 
 
 def reopen_dropped_connections() -> None:
     """Close this thread's connections that do not work. Django opens them again when needed."""
     django_db = sys.modules.get("django.db")
-    with suppress(Exception):  # Django is imported but not configured, or closing has failed
-        for connection in django_db.connections.all(initialized_only=True) if django_db else ():
-            try:
-                if connection.connection is not None:
-                    with connection.cursor() as cursor:
-                        cursor.execute(f"SELECT 1{connection.features.bare_select_suffix}")
-            except Exception:  # each driver has errors of its own
-                connection.close()
+    if django_db is None:
+        return
+    try:
+        for connection in django_db.connections.all(initialized_only=True):
+            if connection.connection is not None:
+                _close_if_dropped(connection)
+    except Exception as error:  # noqa: BLE001 -- Django is not configured, or closing has failed
+        logger.debug("Could not check Django's database connections: %r", error)
+
+
+def _close_if_dropped(connection: Any) -> None:
+    try:
+        with connection.cursor() as cursor:
+            cursor.execute(f"SELECT 1{connection.features.bare_select_suffix}")
+    except Exception as error:  # noqa: BLE001 -- each driver has errors of its own
+        logger.debug("Closing a database connection that does not work: %r", error)
+        connection.close()

@@ -80,5 +80,5 @@ class _Sender:
                 self._app.events.default_dispatcher(hostname=self._worker_name) as dispatcher,
             ):
                 dispatcher.send(kind, **fields)
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
             logger.debug("Could not send the monitoring event %s: %r", kind, error)

@@ -9,7 +9,6 @@ Elsewhere it sends the message through its first exchange, to all queues that ar
 from __future__ import annotations
 
 from concurrent.futures import wait
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 from weakref import WeakValueDictionary
@@ -72,15 +71,18 @@ class HandBack:
         """Hand back the runs that have not started, such as those that wait for their eta."""
         for message in list(self._messages.values()):
             if not message.acknowledged and self._takes_lock(message):
-                with suppress(Exception):  # it was logged, or the broker has the run twice
+                try:
                     message.requeue()
+                except Exception as error:  # noqa: BLE001 -- at worst, the broker has it twice
+                    logger.debug("Could not hand a message back to the broker: %r", error)
 
     def _takes_lock(self, message: Any) -> bool:
         """Whether a message is a call of a singleton task."""
         try:
             name = message.headers.get("task") or message.payload["task"]
-            return bool(self._consumer.app.tasks[name]._singleton_options)
-        except Exception:  # another task, or a message that Celery cannot read
+            return bool(getattr(self._consumer.app.tasks.get(name), "_singleton_options", None))
+        except Exception as error:  # noqa: BLE001 -- no message may end the worker
+            logger.debug("Could not read which task a message is for: %s", type(error).__name__)
             return False
 
     def _publish(self, message: Any) -> bool:

@@ -43,7 +43,7 @@ class ReportingRequest(Request):
         reopen_dropped_connections()
         try:
             super().on_timeout(soft, timeout)
-        except Exception:  # whatever the result backend raises
+        except Exception:  # noqa: BLE001 -- whatever the result backend raises
             self._log_backend_error()
             if will_run_again_after(self, TimeLimitExceeded()):
                 self.reject(requeue=True)
@@ -58,7 +58,7 @@ class ReportingRequest(Request):
             super().on_failure(exc_info, *args, **kwargs)
         except MemoryError:
             raise  # Celery's way to end the worker
-        except Exception:
+        except Exception:  # noqa: BLE001 -- whatever the result backend raises
             self._log_backend_error()
             if isinstance(error, Reject):
                 self.reject()

@@ -6,7 +6,6 @@ Celery pickles the app for each such process, but only with its settings.
 from __future__ import annotations
 
 import pickle
-from contextlib import suppress
 from functools import partial
 from pkgutil import resolve_name
 from typing import Any
@@ -17,8 +16,11 @@ from celery.signals import worker_process_init
 from ..app.locks import CACHED_LOCKS
 from ..app.shared_memory import SHARED_MEMORY, SharedMemory
 from ..app.this_worker import THIS_WORKER, ThisWorker
+from ..escaping import get_logger
 from ..state import share_state_with_twins
 from .pools import has_child_processes
+
+logger = get_logger(__name__)
 
 
 def is_spawning(worker: Any) -> bool:
@@ -47,8 +49,12 @@ class _AppWithState:
 
     def __reduce__(self) -> tuple[Any, ...]:
         address = b""
-        with suppress(Exception):  # it may contain any object of the user's
+        try:
             address = pickle.dumps(CACHED_LOCKS.get(self._app).address)
+        except Exception as error:  # noqa: BLE001 -- it may contain any object of the user's
+            logger.debug(
+                "Could not pickle the store's address for a pool process: %s", type(error).__name__
+            )
         return _inherit, (self._app, self._arena, THIS_WORKER.get(self._app), address)
 
 
@@ -64,7 +70,9 @@ def _inherit(app: Any, arena: Any, this_worker: ThisWorker, address: bytes) -> A
 def _set_up(app: Any, address: bytes, **_: Any) -> None:
     """In the child, once the user's modules can be imported."""
     cached = CACHED_LOCKS.get(app)
-    with suppress(Exception):  # then this process finds the address by itself
+    try:
         cached.address = cached.address or pickle.loads(address)
+    except Exception as error:  # noqa: BLE001 -- then this process finds the address by itself
+        logger.debug("Could not unpickle the store's address: %s", type(error).__name__)
     for name, args in THIS_WORKER.get(app).child_setup.items():
         resolve_name(name)(app, *args)

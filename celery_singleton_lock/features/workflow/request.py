@@ -6,7 +6,7 @@ That process publishes the errbacks after such an ending, so it has to end the s
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import Any
 
@@ -15,7 +15,7 @@ from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 
 from ...app.locks import AppLocks
 from ...callers.outcomes import fail_downstream
-from ...escaping import task_id_str
+from ...escaping import get_logger, task_id_str
 from ...internals import request_context
 from ...locking.stores.base import FOR_DECK, Claim, Mark
 from ...locking.stores.terms import PLAIN
@@ -29,6 +29,8 @@ from .first_run import first_run_token, may_publish_later, new_workflow, placeho
 from .header import CHORD_UNLOCK, HEADER, Sent, choose_keys, read_step_header
 from .members import ENDS_EARLY, Member, acting_as
 from .waiting import Waits
+
+logger = get_logger(__name__)
 
 
 class StepRequest(SingletonRequest):
@@ -140,9 +142,12 @@ class StepRequest(SingletonRequest):
             AppLocks.of(self.app).background.run_and_wait_briefly(ask)
         for member in found[:1]:
             self.task.request_stack.push(request_context(self))
-            with suppress(Exception):  # if the result backend is down, Celery finds that out next
-                error, flow = TaskRevokedError(reason), member.workflow
-                fail_downstream(self.task, error, states.REVOKED, interrupted=flow.task_id)
+            try:
+                revoked = TaskRevokedError(reason)
+                first_id = member.workflow.task_id
+                fail_downstream(self.task, revoked, states.REVOKED, interrupted=first_id)
+            except Exception as error:  # noqa: BLE001 -- Celery reports a backend that is down
+                logger.debug("Could not fail the tasks that follow task %s: %r", self.id, error)
             self.task.request_stack.pop()
 
     def note_end(self, will_run_again: bool = False, is_refused: bool = False) -> None:

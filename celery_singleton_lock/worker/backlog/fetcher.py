@@ -179,7 +179,7 @@ class Fetcher:
             if self._jobs.broker.fetch(backlog, window, on_room, on_call):
                 self.fetch_soon(backlog)
             self._jobs.refusals.note_success(backlog)
-        except Exception as error:  # the next look tries again
+        except Exception as error:  # noqa: BLE001 -- the next look tries again
             self._jobs.refusals.log(error, backlog)
         return True
 

@@ -81,7 +81,7 @@ class BrokerJobs:
             try:
                 self._results.append(partial(then, job()))
                 self.refusals.note_success(job_name(job))
-            except Exception as error:  # whatever the broker's client raises
+            except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
                 # Many workers may want to read the list of backlogs. And a user need not be allowed
                 # to have any: the mover warns of that when a line gets long.
                 is_expected = isinstance(error, (TimeoutError, BacklogRefusedError))

@@ -88,7 +88,7 @@ class Mover:
             # would restore what no worker has renewed for long, one message after the other.
             try:
                 self._begin_with(self.broker.look_after(self.queues(), float("inf")))
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
                 self._note_refusal("backlog", error)
             self.jobs.later(POLL_INTERVAL, self._poll)
 
@@ -262,7 +262,7 @@ class Mover:
         """See :meth:`Broker.renew`."""
         try:
             is_renewed = self.broker.renew(message)
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
             self.jobs.refusals.log(error, "renew")
             self._note_refusal("queue", error)
             return False

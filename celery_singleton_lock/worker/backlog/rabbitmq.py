@@ -26,6 +26,7 @@ from typing import Any
 from amqp.exceptions import NotFound, PreconditionFailed
 from kombu.messaging import Producer
 
+from ...escaping import get_logger
 from ...internals import queue_named
 from ...messages.broker import LONGEST_IN_BACKLOG, server_version, written_together
 from ...messages.delivery import Delivery, note_queue
@@ -46,6 +47,8 @@ from ..brokers.limits import BACKLOG, BROKER_LIMITS, TIMEOUT_ARGUMENT, declared_
 from ..brokers.prefetch import FLOOD_QUOTA
 from .channels import Channels
 from .record import IN_USE_FOR, BacklogRecord
+
+logger = get_logger(__name__)
 
 #: Seconds after which a call that nobody has fetched returns to its queue.
 RETURNS_AFTER = LONGEST_IN_BACKLOG
@@ -163,14 +166,18 @@ class RabbitMQ(Broker):
 
     def close(self) -> None:
         acks, self._acks = self._acks, Counter()
-        with suppress(Exception):
+        try:
             for backlog in (ack for ack in acks if acks[ack] > MANY_ACKS):
                 # The answer waits until the queue has caught up.
                 self._channels["take"].basic_get(backlog_queue_name(backlog))
+        except Exception as error:  # noqa: BLE001 -- the connection has to close anyway
+            logger.debug("Could not wait for RabbitMQ to process acknowledgements: %r", error)
         own, self._own, self._channels, self._listed_at = self._own, None, {}, {}
         if own is not None:
-            with suppress(Exception):  # it may be lost, or blocked by an alarm
+            try:
                 own.release()
+            except Exception as error:  # noqa: BLE001 -- it may be lost, or blocked by an alarm
+                logger.debug("Could not close the connection for backlogs: %r", error)
             own.collect()
 
     def _find(self, name: str) -> tuple[int, int] | None:

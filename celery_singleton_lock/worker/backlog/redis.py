@@ -31,6 +31,7 @@ from typing import Any
 from kombu.transport import virtual
 from kombu.utils import json as kombu_json
 
+from ...escaping import get_logger
 from ...internals import (
     always_read_fetches,
     deliver,
@@ -60,6 +61,8 @@ from ..brokers.base import (
 from ..brokers.prefetch import raise_prefetch_count
 from ..brokers.redis_pop import AtomicPop
 from ..brokers.redis_restore import get_early_restore, waiting_set_key
+
+logger = get_logger(__name__)
 
 dumps: Callable[[Any], str] = kombu_json.dumps
 loads: Callable[[bytes], Any] = kombu_json.loads
@@ -447,9 +450,11 @@ class Redis(Broker):
             larger = min(self._sweep_size + SWEEP_GROWS_BY, MOVED_AT_ONCE)
             self._sweep_size = larger if is_alone else SHORTEST_SWEEP
             self._refused_sweeps.note_success()
-        except Exception as error:  # what fails here stays in its queue, and comes the usual way
+        except Exception as error:  # noqa: BLE001 -- the calls stay queued, and come as usual
             if is_refusal(error):
                 self._refused_sweeps.log(error)
+            else:
+                logger.debug("Could not move calls from %s to their backlogs: %r", name, error)
 
     def settle(self, calls: Sequence[Call]) -> None:
         for message in (call.message for call in calls):

@@ -59,7 +59,7 @@ def waiting_in_backlogs(
                     for backlog, count in count_backlogs(app, broker, queues, key).items():
                         if backlog.urgency > more_urgent_than:
                             found[backlog.key] += count
-    except Exception as error:  # whatever the broker's client raises
+    except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
         spare_broker(app)
         logger.warning(
             "Could not query the broker, so calls waiting in backlogs are not counted: %s", error

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
+from ...escaping import get_logger
 from ...state import StateKey
 from ..startup_warnings import tasks_that_lock
+
+logger = get_logger(__name__)
 
 #: Seconds that the broker has for each answer.
 ANSWERS_IN = 2.0
@@ -37,8 +40,10 @@ def default_queue(app: Any, task_name: str) -> str:
 def default_queues(app: Any, task_names: Iterable[str]) -> Iterator[str]:
     """The default queues of those tasks that have one."""
     for name in task_names:
-        with suppress(Exception):  # the app's router may need the arguments of a call
+        try:
             yield from filter(None, [default_queue(app, name)])
+        except Exception as error:  # noqa: BLE001 -- a router may need the arguments of a call
+            logger.debug("Could not find the default queue of task %s: %r", name, error)
 
 
 def known_queues(app: Any) -> list[str]:

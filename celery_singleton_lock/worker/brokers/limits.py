@@ -145,7 +145,8 @@ def note_cancel(consumer: Any, queue_name: str) -> bool:
         with consumer.connection.clone() as connection:
             connection.ensure_connection(max_retries=0)
             connection.default_channel.queue_declare(queue_name, passive=True)
-    except Exception:  # the queue is gone, or the whole broker
+    except Exception as error:  # noqa: BLE001 -- the queue is gone, or the whole broker
+        logger.debug("Could not check whether queue %s still exists: %r", queue_name, error)
         return False
     _note_timeout(consumer, seconds)
     return True

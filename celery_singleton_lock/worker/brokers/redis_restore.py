@@ -186,7 +186,7 @@ class EarlyRestore:
                 with without_forks():
                     self._poll(renews_all=looks % RENEW_ALL_EVERY == 0 and not is_last)
                 looks += 1
-            except Exception as error:  # whatever the broker's client raises
+            except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
                 self._refusals.log(error, "list")
             if not is_last:
                 self._end.wait(POLL_INTERVAL)
@@ -260,7 +260,7 @@ class EarlyRestore:
                 # yet taken over the entry. That time is by its clock, which may be ahead of ours.
                 if is_ours and delivered_at and abs(now - delivered_at) > RETURNS_AFTER / 3:
                     channel.qos.restore_by_tag(_text(tag))
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
             self._refusals.log(error, "restore")
             return
         self._refusals.note_success("restore")
@@ -283,7 +283,7 @@ class EarlyRestore:
                         channel.qos.restore_by_tag(message.delivery_tag)
                     _disown(message)
                 self._dropped.pop()
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
             self._refusals.log(error, "restore")
             self._consumer.timer.call_after(POLL_INTERVAL, self._restore_dropped, ())
             return
@@ -314,7 +314,7 @@ class EarlyRestore:
                 self.forget(request)
                 if count % RESTORED_AT_ONCE == 0 or count == len(left):
                     self._write(renews_all=False)  # now: later, the entry may be another worker's
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
             self._refusals.log(error, "restore")
             self.disconnect()
 

@@ -137,7 +137,7 @@ class SQS(Broker):
                 try:
                     ask = self._boto_client(queue).get_queue_attributes
                     found.update(ask(QueueUrl=url, AttributeNames=names)["Attributes"])
-                except Exception as error:  # whatever boto3 raises
+                except Exception as error:  # noqa: BLE001 -- whatever boto3 raises
                     line = (
                         "Could not read the attributes of queue %s, so its visibility timeout is "
                         "assumed to be %s s: %s. Grant the worker the permission "
@@ -325,9 +325,9 @@ class SQS(Broker):
             with without_forks():
                 change = self._boto_client(queue).change_message_visibility_batch
                 answer = change(QueueUrl=sqs_queue_url(self._channel, queue), Entries=batch)
-        except Exception as error:  # whatever boto3 raises; it has a response if SQS has answered
+        except Exception as error:  # noqa: BLE001 -- whatever boto3 raises
             text = f"Could not change the visibility timeout of messages from {queue}: {error}"
-            is_refused = bool(getattr(error, "response", None))
+            is_refused = bool(getattr(error, "response", None))  # then SQS has answered
             self._refusals.log(StoreError(text, is_refused=is_refused), queue)
             return []
         self._refusals.note_success(queue)
@@ -380,7 +380,7 @@ def check_queues(app: Any, queues: Collection[str], seconds: float) -> tuple[lis
             options["client-config"] = {**options.get("client-config", {}), **hurry}
             broker = SQS(app, connection.ensure_connection(max_retries=0))
             return list(broker.concerns(queues)), broker.unread
-    except Exception as error:  # whatever boto3 raises
+    except Exception as error:  # noqa: BLE001 -- whatever boto3 raises
         return [], [
             f"Not checked: the redrive policies of the queues. The request to SQS failed: {error}"
         ]

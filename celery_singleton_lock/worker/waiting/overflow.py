@@ -12,7 +12,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, islice
@@ -28,7 +28,8 @@ from ...locking.keys import lock_of_call
 from ...locking.stores.base import Place
 from ...locking.stores.terms import HEAD_START, urgency_in
 from ...messages.delivery import Delivery, publish_time, read_message_id, read_urgency
-from ...messages.headers import RESERVED, Waiting, read_pinned_key
+from ...messages.headers import RESERVED, Waiting, read_pinned_key, read_reserved_key
+from ...options.lock_options import LockOptions
 from ..backlog.mover import Mover, Way
 from ..base_request import BaseRequest
 from ..brokers.base import Backlog, Call, fetched_from
@@ -144,31 +145,42 @@ class Overflow:
 
     def _message_backlog(self, message: Any) -> Backlog | None:
         """The queue and lock of a message, if its run would wait in line as soon as it came."""
-        headers, consumer = message.headers, self._consumer
-        try:
-            name = headers["task"]
-            may_have_its_lock = RESERVED in headers and not lock_of_call(headers[RESERVED])
-            is_plain = not (headers.get("eta") or may_have_its_lock or fetched_from(message))
-            if message.acknowledged or not is_plain or headers["id"] in state.revoked:
-                return None
-            options = consumer.app.tasks[name]._singleton_options
-            if options.on_conflict != "wait" or consumer.task_buckets.get(name) is not None:
-                return None
-            if options.message_terms(headers) is None:
-                return None
-            prefix, (args, kwargs, _) = self._locks.address.key_prefix, message.decode()
-            if pinned := read_pinned_key(headers, options.lock_name):
-                key = prefix + pinned
-            elif callable(options.lock_args):
-                return None
-            else:
-                key = options.key(prefix, args, kwargs, headers)
-                key = lock_keys(consumer.app, key, message).taken
-        except Exception:  # another task, or an error that Celery or the run is about to report
+        consumer = self._consumer
+        name = message.headers.get("task")
+        if not isinstance(name, str) or not _asks_for_lock_at_once(message):
+            return None
+        options = _task_options(consumer.app.tasks.get(name))
+        if options is None or options.on_conflict != "wait":
+            return None
+        has_rate_limit = consumer.task_buckets.get(name) is not None
+        if has_rate_limit or options.message_terms(message.headers) is None:
+            return None
+        key = self._message_key(message, options)
+        if key is None:
             return None
         delivery = Delivery.from_message(consumer, message, "", key, can_be_parked=True)
         urgency = read_urgency(consumer, message) if options.lock_order == "priority" else 0
         return Backlog(delivery.queue, key, urgency) if delivery.can_be_parked else None
+
+    def _message_key(self, message: Any, options: LockOptions) -> str | None:
+        """The lock key of a message; ``None`` if only its run can derive it, or nobody."""
+        prefix = self._locks.address.key_prefix
+        pinned = read_pinned_key(message.headers, options.lock_name)
+        if not pinned and callable(options.lock_args):
+            return None
+        try:
+            args, kwargs, _ = message.decode()
+            if pinned:
+                return prefix + pinned
+            key = options.key(prefix, args, kwargs, message.headers)
+        except Exception as error:  # noqa: BLE001 -- a body can be anything; its run reports that
+            logger.debug(
+                "Could not read the arguments of task %s: %s",
+                message.headers["id"],
+                type(error).__name__,
+            )
+            return None
+        return lock_keys(self._consumer.app, key, message).taken
 
     def _way_out(
         self, lines: WorkerLines, backlog: Backlog, is_new: bool, added: int = 0
@@ -363,13 +375,30 @@ class Overflow:
 def has_waiting_tasks(app: Any) -> bool:
     """Whether the runs of any task of the app may form a long line."""
     for task in app.tasks.values():
-        try:
-            options = getattr(task, "_singleton_options", None)
-        except SingletonError:  # worker_check reports what is wrong
+        options = _task_options(task)
+        if options is None:
             continue
-        if options and (options.on_conflict == "wait" or callable(options.on_conflict)):
+        if options.on_conflict == "wait" or callable(options.on_conflict):
             return True
     return False
+
+
+def _task_options(task: Any) -> LockOptions | None:
+    try:
+        return getattr(task, "_singleton_options", None)
+    except SingletonError:  # worker_check reports what is wrong
+        return None
+
+
+def _asks_for_lock_at_once(message: Any) -> bool:
+    """Whether a message from a queue is due, is not revoked, and has no lock kept for it."""
+    headers = message.headers
+    if message.acknowledged or headers.get("eta") or fetched_from(message):
+        return False
+    if RESERVED in headers and not lock_of_call(read_reserved_key(headers)):
+        return False
+    has_id = "id" in headers and isinstance(headers["id"], Hashable)
+    return has_id and headers["id"] not in state.revoked
 
 
 def can_move(request: BaseRequest) -> bool:

@@ -41,7 +41,7 @@ def _imported(path: str) -> Callable[[], Any]:
     """The class at ``path``, or a function that returns a provider, which Celery accepts too."""
     try:
         found = pkgutil.resolve_name(path)
-    except Exception as error:  # noqa: BLE001  # it is the user's code
+    except Exception as error:  # noqa: BLE001 -- it is the user's code
         is_missing = isinstance(error, (ImportError, AttributeError))
         raise WrongSpellingError(
             "names a credential_provider that cannot be imported "
@@ -82,7 +82,7 @@ class _GuardedProvider(CredentialProvider):
                 self._provider = self._create()
             method = "get_credentials()"
             found = self._provider.get_credentials()
-        except Exception as error:  # noqa: BLE001  # it is the user's code
+        except Exception as error:  # noqa: BLE001 -- it is the user's code
             # Only the type: the text may quote a token, or the secret that was sent to get one.
             fault = (
                 f"raised {type(error).__name__} in its {method}. Call that yourself to see the "
