@@ -79,8 +79,12 @@ class Discard:
     """
 
     def __init__(self, app: Any, connection: Any, key: str, seconds: float) -> None:
-        self._app, self._connection, self._key, self._seconds = app, connection, key, seconds
-        self._locks, self._broker = AppLocks.of(app), broker_for_commands(app, connection)
+        self._app = app
+        self._connection = connection
+        self._key = key
+        self._seconds = seconds
+        self._locks = AppLocks.of(app)
+        self._broker = broker_for_commands(app, connection)
         self._accept = prepare_accept_content(app.conf.accept_content)  # type: ignore[no-untyped-call]
         answers = self._ask(None, seconds)
         self._workers = {worker for worker in answers if "parked" in answers[worker]}
@@ -105,7 +109,8 @@ class Discard:
 
     def find(self) -> Found:
         """Count what waits now."""
-        backlogs, answers = self._backlogs(), self._ask(self._workers, self._seconds)
+        backlogs = self._backlogs()
+        answers = self._ask(self._workers, self._seconds)
         parked = {
             worker: answer["parked"] for worker, answer in answers.items() if answer.get("parked")
         }
@@ -201,7 +206,8 @@ class Discard:
         message.accept = self._accept
         try:
             request = Request(message, app=self._app)
-            task, context = request.task, request_context(request)
+            task = request.task
+            context = request_context(request)
         except Exception as error:
             raise ConfigurationError(
                 escape(

@@ -107,7 +107,8 @@ class KeyDerivationError(SingletonError):
         self.reason = reason
 
     def __str__(self) -> str:
-        name, argument = shorten(self.task_name), shorten(repr(self.argument))
+        name = shorten(self.task_name)
+        argument = shorten(repr(self.argument))
         return f"No lock key for {name}: argument {argument} {self.reason}"
 
 

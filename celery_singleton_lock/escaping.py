@@ -15,8 +15,10 @@ from typing import Any
 
 from .forks import without_forks
 
-#: How many characters are shown of a name, a key or a value, and of a sentence that may quote one.
-LONGEST_NAME, LONGEST_TEXT = 200, 2000
+#: How many characters are shown of a name, a key or a value.
+LONGEST_NAME = 200
+#: The same for a sentence that may quote one.
+LONGEST_TEXT = 2000
 
 
 def escape(text: object) -> str:

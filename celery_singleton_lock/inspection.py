@@ -47,8 +47,10 @@ class Locks:
     """
 
     def __init__(self, app: Any) -> None:
-        self._app, self._locks = app, AppLocks.of(app)
-        self._task_pauses, self._overrides = TaskPauses(app), Overrides(app)
+        self._app = app
+        self._locks = AppLocks.of(app)
+        self._task_pauses = TaskPauses(app)
+        self._overrides = Overrides(app)
 
     @property
     def key_prefix(self) -> str:
@@ -66,7 +68,8 @@ class Locks:
 
     def _statuses(self) -> Iterator[LockStatus]:
         """All locks, and the keys that make up the pauses of whole tasks."""
-        store, in_backlogs = self._locks.store, self._in_backlogs()
+        store = self._locks.store
+        in_backlogs = self._in_backlogs()
         for status in store.statuses(self.key_prefix):
             yield _with_more(status, in_backlogs.pop(status.key, 0))
         for key, count in in_backlogs.items():  # the store learns of these only from a worker
@@ -157,7 +160,8 @@ class Locks:
         left = parse_seconds(seconds, "seconds of pause()", may_be_zero=False)
         if left is None:
             raise ConfigurationError("pause() needs seconds. To end a pause, call resume()")
-        operator, why = _operator(), f": {reason}" if reason else ""
+        operator = _operator()
+        why = f": {reason}" if reason else ""
         if _is_one_lock(key):
             self._locks.store.pause(key, operator + why, os.getpid(), left)
         elif name := self._task_pauses.resolve_lock_name(key):
@@ -288,7 +292,8 @@ class Locks:
         from .worker.brokers.access import has_broker, impatient_connection
         from .worker.remote_command import may_use_broker
 
-        typed, key = key, self._key_or_wildcard(key, "discarded")
+        typed = key
+        key = self._key_or_wildcard(key, "discarded")
         name = name_and_digest(key)[0]
         if is_wildcard(key) and typed not in (name, f"{name}:*"):
             refuse_if_shared(self._app, name)
@@ -298,7 +303,8 @@ class Locks:
             if may_use_broker(self._app):
                 connection.ensure_connection(max_retries=0)
             with closing(Discard(self._app, connection, key, timeout)) as waiting:
-                count, left = sum(waiting.run()), waiting.find()
+                count = sum(waiting.run())
+                left = waiting.find()
         if left.without_remote_control and not count:
             raise ConfigurationError(describe_unreachable(self._app, left))
         staying = *left.silent_workers, *left.earlier_workers, *left.without_remote_control

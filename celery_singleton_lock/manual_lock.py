@@ -152,7 +152,8 @@ class Lock:
         return found
 
     def _wrong_headers(self) -> ConfigurationError:
-        name, headers = shorten(self._options.lock_name), self._options.lock_headers
+        name = shorten(self._options.lock_name)
+        headers = self._options.lock_headers
         if not headers:
             return ConfigurationError(
                 f"No header is part of the lock {name}. Set lock_headers on its task, or leave out "

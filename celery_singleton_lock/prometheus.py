@@ -70,10 +70,8 @@ def _new_value(kind: str, *args: Any, **kwargs: Any) -> Any:
 
 
 if _DIRECTORY in os.environ:  # if files had process ids for names, each dead child would leave one
-    _by_pid, _by_slot = (
-        prometheus_values.ValueClass,
-        prometheus_values.MultiProcessValue(_process_id),
-    )
+    _by_pid = prometheus_values.ValueClass
+    _by_slot = prometheus_values.MultiProcessValue(_process_id)
     if _by_pid is prometheus_values.MutexValue:  # the directory was set after that was imported
         _by_pid = prometheus_values.MultiProcessValue()
     prometheus_values.ValueClass = _new_value
@@ -257,7 +255,8 @@ class _Watch(Collector):
         holders = gauge("celery_singleton_holders", "Tasks currently holding a lock")
         runnable = gauge("celery_singleton_runnable", "Tasks that are running or could start now")
         for_rate = gauge("celery_singleton_waiting_for_rate", "Tasks waiting for a rate limit")
-        by_name, locks = defaultdict(list), Locks(self._app)
+        by_name = defaultdict(list)
+        locks = Locks(self._app)
         found = with_seats(locks, locks, with_workflows=False)
         # Rates and overrides matter only to a line.
         waited_for = with_limits(locks, (status for status in found if status.waiting))
@@ -302,8 +301,10 @@ def _runnable(lock: LockSnapshot) -> int:
 
 def _starts_left(lock: LockSnapshot) -> int:
     """How many starts the rates allow now. At least 1: a worker has to be there for the next."""
-    limits, tasks = lock.limits, lock.tasks
-    left, override = [use.rate.starts - use.used for use in limits.rates], limits.rate_override
+    limits = lock.limits
+    tasks = lock.tasks
+    left = [use.rate.starts - use.used for use in limits.rates]
+    override = limits.rate_override
     if override is None or override.is_ceiling:
         # The store knows a task's rates only while it has recent starts.
         own = (min((r.starts for r in task.terms.rates or ()), default=UNLIMITED) for task in tasks)

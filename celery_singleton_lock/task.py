@@ -139,7 +139,8 @@ class SingletonTask(Task):
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
         """Acquire the lock, or keep the task from running. Celery calls this before it starts."""
         # Always a new Run: celery-aio-pool reuses one request, which still has the previous one.
-        run, options = Run(self), self._singleton_options
+        run = Run(self)
+        options = self._singleton_options
         run.clean_request()
         super().before_start(task_id, args, kwargs)
         try:
@@ -274,7 +275,8 @@ class SingletonTask(Task):
         if self._singleton_own_options and options:
             options = check_options(self, options)
             if timetable := TIMETABLE.get(self.app):  # only in a user's tests
-                run, message = partial(SingletonTask.apply, self, args, kwargs), {**options, **call}
+                run = partial(SingletonTask.apply, self, args, kwargs)
+                message = {**options, **call}
                 if later := timetable.put_off(self, args or (), kwargs or {}, message, run):
                     return later
         result = super().apply(args, kwargs, **call, **options)
@@ -286,7 +288,8 @@ class SingletonTask(Task):
         if type(result) is EagerResult:
             result.__class__ = SingletonEagerResult  # not a wrapper: copies and pickles keep it
         elif not isinstance(result, SingletonEagerResult):
-            result.is_duplicate, result.holder = False, None
+            result.is_duplicate = False
+            result.holder = None
         return result
 
     def retry(

@@ -49,7 +49,8 @@ class LockSnapshot(NamedTuple):
     @property
     def workers(self) -> list[str]:
         """Where ``holder`` runs, or who has paused the lock. Between two steps that is nowhere."""
-        holder, flow = self.holder or self.pause, self.workflow
+        holder = self.holder or self.pause
+        flow = self.workflow
         own = [holder.worker] if holder and (flow is None or flow.is_first_run_on) else []
         steps = flow.running_steps if flow else ()
         return list(dict.fromkeys([*(step.worker for step in steps), *own]))
@@ -101,7 +102,8 @@ class LockSnapshot(NamedTuple):
     @property
     def rates(self) -> list[RateUse]:
         """The rates in force. The store forgets those of a task one period after the last start."""
-        known, override = list(dict.fromkeys(self.limits.rates)), self.limits.rate_override
+        known = list(dict.fromkeys(self.limits.rates))
+        override = self.limits.rate_override
         if is_wildcard(self.key):
             return []
         count = len(override.value) if override and isinstance(override.value, tuple) else 0

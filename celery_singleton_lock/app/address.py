@@ -151,7 +151,8 @@ def _with_confirmation(app: Any, url: Any) -> Any:
 
     The URLs of the memory store and of a custom store (a dotted path as scheme) stay as they are.
     """
-    value, scheme = _confirmation(app), str(url).partition("://")[0]
+    value = _confirmation(app)
+    scheme = str(url).partition("://")[0]
     if value is None or "confirm=" in str(url) or scheme == "memory" or "." in scheme:
         return url
     # A URL may list several hosts, separated by ";". The parameter goes after the last one.

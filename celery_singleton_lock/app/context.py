@@ -189,7 +189,8 @@ def current_execution() -> object:
 
 def owner_here() -> ExecutionId:
     """The object that identifies the current thread, greenlet or asyncio task; made on demand."""
-    owner, execution = _owner.get(), current_execution()
+    owner = _owner.get()
+    execution = current_execution()
     if owner is None or owner.execution != execution:  # it may be inherited with the context
         owner = ExecutionId(execution)
         _owner.set(owner)

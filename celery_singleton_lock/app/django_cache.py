@@ -48,7 +48,8 @@ def warn_of_shared_caches(app: Any) -> Iterator[str]:
 
 def _cache_databases(cache: Mapping[str, Any]) -> Iterator[_Database]:
     """The databases of an entry of ``CACHES``, for Django's RedisCache and for django-redis."""
-    location, options = cache.get("LOCATION") or "", cache.get("OPTIONS") or {}
+    location = cache.get("LOCATION") or ""
+    options = cache.get("OPTIONS") or {}
     urls = location if isinstance(location, (list, tuple)) else re.split("[;,]", str(location))
     for url in urls:
         with suppress(ValueError, TypeError, AttributeError):  # it is another kind of cache

@@ -248,7 +248,8 @@ class AppLocks:
         Returns:
             Whether it was held here, or by a workflow.
         """
-        store, is_of_workflow = self.store, False
+        store = self.store
+        is_of_workflow = False
         if isinstance(store, KeepsWorkflows):  # by force, or the next step would take it back
             numbers = {flow.fencing_token for flow in store.workflows([key])[0]}
             for holder, _ in store.seats([key])[0]:
@@ -324,9 +325,13 @@ class Hold:
         at: str,
         on_lost: Callable[[], object],
     ) -> None:
-        self.lease, self.owner_and_key = lease, (owner_here(), lease.key)
-        self._locks, self._owner, self._on_lost = locks, weakref.ref(owner), on_lost
-        self._about, self._at = about, at
+        self.lease = lease
+        self.owner_and_key = (owner_here(), lease.key)
+        self._locks = locks
+        self._owner = weakref.ref(owner)
+        self._on_lost = on_lost
+        self._about = about
+        self._at = at
         self._began_at = time.monotonic()
         #: Taken for good by the first to send the end signal: the renewal thread, or the run.
         self._end = threading.Lock()
@@ -382,5 +387,6 @@ class Hold:
             self._emit(signal, held=time.monotonic() - self._began_at)
 
     def _emit(self, signal: Signal, **more: Any) -> None:
-        key, token = self.lease.key, self.lease.fencing_token
+        key = self.lease.key
+        token = self.lease.fencing_token
         emit(signal, *self._about, key, fencing_token=token, at=self._at, **more)

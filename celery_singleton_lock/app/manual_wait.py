@@ -30,8 +30,10 @@ from .orphans import KeptLock, release_if_orphaned
 MOST_IN_LINE = 50
 #: How many threads a process has for each kind of short call: see :class:`AsyncCalls`.
 MOST_CALLS = 8
-#: Seconds between two polls of one coroutine: at first, and after a while.
-_FIRST_PAUSE, _LATER_PAUSE = 0.01, 0.25
+#: Seconds between two polls of one coroutine, at first.
+_FIRST_PAUSE = 0.01
+#: The same after a while.
+_LATER_PAUSE = 0.25
 #: The later pauses grow if a process would otherwise poll more often than this in a second.
 _POLLS_PER_SECOND = 500
 
@@ -64,8 +66,13 @@ class ManualWait:
         new_lease: Callable[[], StoreLease],
         seconds: float,
     ) -> None:
-        self._app, self._options, self._locks, self._keys = app, options, locks, keys
-        self._new_lease, self._seconds, self._began_at = new_lease, seconds, time.monotonic()
+        self._app = app
+        self._options = options
+        self._locks = locks
+        self._keys = keys
+        self._new_lease = new_lease
+        self._seconds = seconds
+        self._began_at = time.monotonic()
 
     def block(self, on_first_answer: Callable[[], object] | None = None) -> None:
         """Wait in this thread, until the lock is acquired or the time is up."""
@@ -96,7 +103,8 @@ class ManualWait:
         if lease:
             answer = lease.acquire(place)
         else:
-            lease = self.lease = self._new_lease()
+            lease = self._new_lease()
+            self.lease = lease
             answer = lease.acquire(place if self._seconds > 0 else None)
             if not answer.is_acquired and self._seconds > 0:
                 self._emit_refusal("wait", answer.holder)
@@ -128,7 +136,8 @@ class AsyncWait(ManualWait):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._mutex, self._has_given_up = new_mutex(), False
+        self._mutex = new_mutex()
+        self._has_given_up = False
         self._calls = self._locks.part(AsyncCalls)
 
     async def outcome(self, finish: Callable[[ManualWait], T]) -> T:

@@ -45,7 +45,8 @@ class Outages:
         is logged too, because it needs another remedy.
         """
         if not self.unanswered:
-            self.unanswered, self._first_cause = key, error_cause(error)
+            self._first_cause = error_cause(error)
+            self.unanswered = key
             self._later_refusals = Refusals(NO_LOCKS)
             logger.warning(
                 "%s. Until it recovers, %s. The first lock affected is %s",

@@ -27,7 +27,8 @@ class Overrides:
 
     def __init__(self, app: Any) -> None:
         locks = AppLocks.of(app)
-        self._any_store, self._prefix = locks.store, locks.address.key_prefix
+        self._any_store = locks.store
+        self._prefix = locks.address.key_prefix
 
     @property
     def _store(self) -> ChangesLimits:
@@ -45,7 +46,8 @@ class Overrides:
 
     def set(self, key: str, overrides: Sequence[Override]) -> None:
         """Replace the overrides of the same kinds, and let waiting runs have what is free now."""
-        store, began_at = self._store, time.monotonic()
+        store = self._store
+        began_at = time.monotonic()
         try:
             for bucket_key in self._keys(key):
                 for override in overrides:  # so that all buckets end together

@@ -65,7 +65,8 @@ class ChildKeys:
     learn a key that is too long, or that another child with the same slot has overwritten.
     """
 
-    _SLOTS, _SIZE = 1024, 512
+    _SLOTS = 1024
+    _SIZE = 512
     BYTES = _SLOTS * _SIZE
 
     def __init__(self, memory: memoryview) -> None:

@@ -77,7 +77,9 @@ class TaskPauses:
 
     def __init__(self, app: Any) -> None:
         locks = AppLocks.of(app)
-        self._app, self._store, self._prefix = app, locks.store, locks.address.key_prefix
+        self._app = app
+        self._store = locks.store
+        self._prefix = locks.address.key_prefix
 
     def resolve_lock_name(self, task: Any) -> str | None:
         """The lock name of a task, a task name, a lock name, or ``name:*``; ``None`` if unknown."""

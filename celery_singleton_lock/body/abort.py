@@ -43,8 +43,10 @@ from .coroutines import module_name
 from .work import WAIT_NAMES, Wait, Work, find_wait
 
 _SIGNAL = getattr(signal, "SIGUSR1", None)  # Windows has none
-#: How many times an interruption is retried here, and the seconds between two attempts.
-_TRIES, _PAUSE = 100, 0.01
+#: How many times an interruption is retried here.
+_TRIES = 100
+#: Seconds between two attempts.
+_PAUSE = 0.01
 _PACKAGES = {"celery", __name__.partition(".")[0]}
 #: Functions of these packages that publish, store states or run tasks.
 _UNSAFE_TO_ABORT = {"apply", "apply_async", "replace", "retry", "send_task", "update_state"}
@@ -61,7 +63,8 @@ class Abort(ABC):
     """
 
     def __init__(self, body: CodeType | None) -> None:
-        self._body, self._work = body, Work.for_current_run()
+        self._body = body
+        self._work = Work.for_current_run()
         self._thread = threading.get_ident()
         self._error = LeaseLostError
         self._is_over = False
@@ -287,7 +290,8 @@ class _ThreadAbort(Abort):
         exception of its own. Python sets it again for the body when that thread next gets the GIL.
         """
         set_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
-        body, caller = ctypes.c_ulong(self._thread), ctypes.c_ulong(threading.get_ident())
+        body = ctypes.c_ulong(self._thread)
+        caller = ctypes.c_ulong(threading.get_ident())
         clear_flag = ctypes.py_object(_ClearFlag)
         with suppress(_ClearFlag):
             # Call no Python function between these two: it would spin. If the caller is the body,
@@ -337,7 +341,8 @@ def _thread_frame(thread: int) -> FrameType | None:
 
 def _would_swallow(frame: FrameType) -> bool:
     """Whether this is a finalizer, or logs, or sends a Celery signal: each swallows errors."""
-    name, package = frame.f_code.co_name, _frame_package(frame)
+    name = frame.f_code.co_name
+    package = _frame_package(frame)
     return name == "__del__" or package == "logging" or (name == "send" and package in _PACKAGES)
 
 

@@ -27,7 +27,8 @@ logger = get_logger(__name__)
 LONGEST_BACK_OFF = 3600.0
 
 #: Larger numbers are Unix times, in seconds and in milliseconds. Both are a day in 2001.
-_UNIX_SECONDS, _UNIX_MS = 1e9, 1e12
+_UNIX_SECONDS = 1e9
+_UNIX_MS = 1e12
 _WEEKDAY = re.compile(r"\b(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,", re.IGNORECASE)
 #: "3,600" is rather one number than two headers.
 _THOUSANDS = re.compile(r"\d{1,3}(?:,\d{3})+")
@@ -39,7 +40,8 @@ RetryAfter = _Value | Sequence[_Value]
 def back_off(task: Any, retry_after: RetryAfter, max_wait: float | timedelta | str) -> float:
     """Pause the lock of the task's current run. Returns the seconds until its retry."""
     longest = parse_seconds(max_wait, "max_wait of back_off()", may_be_zero=True) or 0.0
-    asked, log_args = _retry_after_seconds(retry_after), (task.name, task.request.id)
+    asked = _retry_after_seconds(retry_after)
+    log_args = (task.name, task.request.id)
     if asked is None:
         asked = float(task.default_retry_delay or 0)
         logger.warning(

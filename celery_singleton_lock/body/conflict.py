@@ -291,7 +291,8 @@ class ConflictHandler:
         self, answer: Acquisition, should_stop: Callable[[Acquisition], bool], seconds: float
     ) -> Acquisition:
         """Wait in line in the slot until the lock is ours, for ``seconds`` at most."""
-        give_up_at, left = time.monotonic() + seconds, seconds
+        give_up_at = time.monotonic() + seconds
+        left = seconds
         while not answer.is_acquired and not should_stop(answer) and left > 0:
             answer = self._wait(left)
             left = give_up_at - time.monotonic()
@@ -325,7 +326,8 @@ class ConflictHandler:
     def _conflict(self, answer: Acquisition) -> Conflict:
         """Describe the situation for the policy. Also updates ``run.waiting``."""
         run = self._run
-        waiting = run.waiting = self._waiting(answer)
+        waiting = self._waiting(answer)
+        run.waiting = waiting
         return Conflict(
             task_name=run.task.name,
             task_id=run.id,
@@ -369,7 +371,8 @@ class ConflictHandler:
         If an ``on_conflict`` callable raises or returns an unusable name, the run fails, and so do
         the tasks downstream of it.
         """
-        run, options = self._run, self._run.options
+        run = self._run
+        options = self._run.options
         if any(feature.has_to_wait(run, conflict) for feature in options.hooks(ConflictHooks)):
             return POLICIES["wait"]
         try:
@@ -399,7 +402,8 @@ class ConflictHandler:
 
     def _has_lost_a_close_race(self, answer: Acquisition) -> bool:
         """See :data:`CLOSE_RACE`. A hot lock's holder is always new, so few runs may get here."""
-        run, holder = self._run, answer.holder
+        run = self._run
+        holder = answer.holder
         is_new = not (run.must_not_be_skipped or run.waiting.requeues)
         if not (run.delivery.may_begin_burst and is_new) or answer.is_kept:
             return False
@@ -418,7 +422,8 @@ class ConflictHandler:
         Celery stores the result, and publishes the next steps, before it calls the hook that
         releases the lock. This reads the result backend, unless the run waits anyway.
         """
-        run, policy = self._run, self._run.options.on_conflict
+        run = self._run
+        policy = self._run.options.on_conflict
         if not holder.task_id or not holder.fencing_token:
             return False
         if holder.task_id == run.waiting.joined:
@@ -440,7 +445,8 @@ class ConflictHandler:
 
     def _should_stop_waiting(self, answer: Acquisition) -> bool:
         """Whether waiting in the slot is useless: no release is near, or the worker stops."""
-        run, is_long_wait = self._run, self._is_kept_for_a_queued_run(answer) or answer.is_paused
+        run = self._run
+        is_long_wait = self._is_kept_for_a_queued_run(answer) or answer.is_paused
         is_long_wait |= answer.is_rate_limited and answer.look_in > MAX_BLOCKING_WAIT
         is_stopping = not run.is_eager and run.locks.is_stopping()
         return is_long_wait or is_with_itself(self._run, answer) or is_stopping
@@ -460,14 +466,16 @@ class ConflictHandler:
         Returns:
             The store's answer, if the run got the lock after all, or could not be requeued.
         """
-        run, conflict = self._run, self._conflict(answer)
+        run = self._run
+        conflict = self._conflict(answer)
         waits_in_line = not run.options.policy.latest_wins and not conflict.is_with_itself
         # A parked run needs no countdown, because the main process wakes it when its turn comes.
         # But a retry for which the lock is kept has to poll, because no release would wake it.
         is_kept_for_it = answer.is_rate_limited and run.retries and run.options.may_be_kept
         is_parked = waits_in_line and run.delivery.can_be_parked and not is_kept_for_it
         countdown = 0.0 if is_parked else self._poll_delay(answer, outcome.countdown)
-        due_in, late_by = countdown, self._seconds_overdue() if answer.is_first else 0.0
+        due_in = countdown
+        late_by = self._seconds_overdue() if answer.is_first else 0.0
         if late_by > DUE_FOR and not is_parked:
             due_in += min(late_by, run.waiting.grace)  # or its place expires before it gets a slot
         if (run.delivery.was_woken or late_by > DUE_FOR) and not answer.is_paused:
@@ -497,7 +505,8 @@ class ConflictHandler:
         if answer.is_rate_limited:
             return min(delay, max(SHORTEST_DELAY, answer.look_in + 0.001))
         options = self._run.options
-        hold, left = options.lock_min_hold_from_start, 0.0
+        hold = options.lock_min_hold_from_start
+        left = 0.0
         if is_kept_for_min_hold(answer):
             left = answer.look_in + 0.001
         elif hold and answer.holder.fencing_token:  # the holder may be done by then
@@ -513,7 +522,8 @@ class ConflictHandler:
 
         Celery stores no result for an ignored task, so this does, or its callers would hang (R6).
         """
-        run, message = self._run, self._log(conflict, outcome)
+        run = self._run
+        message = self._log(conflict, outcome)
         if RESERVED in run.headers:
             run.cancel_reservation()
         if isinstance(outcome, Fail):

@@ -19,9 +19,11 @@ def log_conflict(run: Run, policy: Policy, conflict: Conflict, outcome: Outcome)
     repeated one is logged at DEBUG. After a long wait for its own parent or root task, the run
     warns once of a possible deadlock.
     """
-    line, holder = outcome.log_line, conflict.holder
+    line = outcome.log_line
+    holder = conflict.holder
     whom = escape(f"task {holder.task_id}") if conflict.is_superseded else holder.how_held()
-    log_args, last_logged = (run.task.name, run.id, shorten(run.key), whom), run.waiting.logged
+    log_args = (run.task.name, run.id, shorten(run.key), whom)
+    last_logged = run.waiting.logged
     if last_logged.startswith(outcome.name):
         logger.debug(line, *log_args, extra=run.fields)
         is_first_long_wait = last_logged == outcome.name and conflict.waited > LONG_WAIT

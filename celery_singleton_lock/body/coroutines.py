@@ -38,7 +38,9 @@ class Coroutines:
     """
 
     def __init__(self, errors: list[Interrupted]) -> None:
-        self._errors, self._thread, self._is_over = errors, threading.get_ident(), False
+        self._errors = errors
+        self._thread = threading.get_ident()
+        self._is_over = False
         self._cancelled: set[asyncio.Task[Any]] = set()
         #: Those that were to get the error where they stood. They may have moved on before it came.
         self._blocking: set[asyncio.Task[Any]] = set()
@@ -144,7 +146,8 @@ class Coroutines:
         """Leave the loop as it was, even if a time limit has ended the body meanwhile."""
         if self._cancelling and not self._is_over:
             vars(self._cancelling.get_loop()).pop("stop", None)
-        self._is_over, self._unshared = True, None
+        self._is_over = True
+        self._unshared = None
         for error in self._errors:
             error.__class__ = Interrupted  # a KeyboardInterrupt as its result would stop the worker
 

@@ -12,7 +12,9 @@ logger = get_logger(__name__)
 
 def warn_of_doubtful_key(run: Run) -> None:
     """Check the key that the worker has just derived for this run against its message."""
-    options, warned, name = run.options, run.locks.shared.warned, run.task.name
+    options = run.options
+    warned = run.locks.shared.warned
+    name = run.task.name
     values = options.header_values(run.task.request.headers)
     absent = [header for header in options.lock_headers if header not in values]
     if absent and warned.is_new(f"absent {name}"):

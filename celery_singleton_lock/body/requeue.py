@@ -104,7 +104,8 @@ def _is_counted_by_queue(run: Run, reason: SingletonError) -> bool:
     that no worker knows. This holds only for ``same_message_for`` seconds: a crashed run's lock
     expires, but a live holder may outlast RabbitMQ's acknowledgement timeout.
     """
-    delivery, holder = run.delivery, getattr(reason, "holder", None)
+    delivery = run.delivery
+    holder = getattr(reason, "holder", None)
     if not (run.task.acks_late and delivery.delivery_count):
         return False
     is_with_itself = holder is not None and holder.task_id == run.id

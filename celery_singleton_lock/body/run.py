@@ -91,7 +91,8 @@ class Run:
     options: LockOptions
     features: Sequence[RunHooks] = ()
     locks: AppLocks
-    key = named_key = ""
+    key = ""
+    named_key = ""
     is_key_pinned = False
     lease: Lease = NO_LEASE
     own_lease: StoreLease
@@ -99,7 +100,8 @@ class Run:
     retry_record = ""
     started_at = 0.0
     shared: tuple[Any, ...] = ()
-    is_in_body = is_replaced = False
+    is_in_body = False
+    is_replaced = False
     state: str | None = states.STARTED
     blocks_until = 0.0
 
@@ -112,14 +114,18 @@ class Run:
 
     def __init__(self, task: Any) -> None:
         request = task.request
-        self.task, self.is_eager, self.retries = task, bool(request.is_eager), request.retries
+        self.task = task
+        self.is_eager = bool(request.is_eager)
+        self.retries = request.retries
         self.id = request.id if isinstance(request.id, str) else task_id_str(request.id)
-        self.args, self.kwargs = request.args or (), request.kwargs or {}
+        self.args = request.args or ()
+        self.kwargs = request.kwargs or {}
         self.parents = request.parent_id, request.root_id
-        self.expires, self.may_expire = request.expires, request.expires is not None
-        # Always set request.headers, or Celery would mistake our attribute for a header.
-        sent, attributes = request.headers, vars(request)
-        request.headers = headers = dict(sent) if sent and isinstance(sent, Mapping) else {}
+        self.expires = request.expires
+        self.may_expire = request.expires is not None
+        attributes = vars(request)
+        headers = dict(request.headers) if isinstance(request.headers, Mapping) else {}
+        request.headers = headers  # even if empty, or Celery would take our attribute for a header
         # Celery copies each header to an attribute, and one named "headers" hides the others.
         self.headers: dict[str, Any] = {}
         for source in (headers, attributes):
@@ -204,10 +210,15 @@ class Run:
 
     def start_renewal(self) -> Hold:
         """Have a thread renew the lock, and apply ``on_lease_lost`` if the lock is lost."""
-        task, task_id, key = self.task, self.id, self.key  # on_lost() must not keep the run alive
-        token, abort = self.own_lease.fencing_token, None
+        # Local variables, because on_lost() must not keep the run alive.
+        task = self.task
+        task_id = self.id
+        key = self.key
+        token = self.own_lease.fencing_token
+        abort = None
         if self.options.on_lease_lost == "abort":
-            abort = self._abort = Abort.for_current_thread(getattr(task.run, "__code__", None))
+            abort = Abort.for_current_thread(getattr(task.run, "__code__", None))
+            self._abort = abort
 
         def on_lost() -> None:
             if abort:
@@ -223,7 +234,8 @@ class Run:
             )
 
         signal_args = task, self.options, task_id
-        hold = self._hold = Hold(self.locks, self.own_lease, self, signal_args, "start", on_lost)
+        hold = Hold(self.locks, self.own_lease, self, signal_args, "start", on_lost)
+        self._hold = hold
         self.locks.start_renewing(hold)
         return hold
 

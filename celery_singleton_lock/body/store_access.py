@@ -110,7 +110,8 @@ def call_store(run: Run, operation: Callable[[], Answer]) -> Answer:
         Requeued: The store did not answer; the run is in its queue again.
         Reject, StoreError: Neither the store nor the broker answers, and the worker stops.
     """
-    locks, asked_at = run.locks, time.time()
+    locks = run.locks
+    asked_at = time.time()
     failure = None
     try:
         if run.delivery.is_unchecked:  # it may be revoked, so the main process has to see it again

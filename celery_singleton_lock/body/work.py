@@ -79,7 +79,8 @@ class Work:
     """
 
     def __init__(self, fields: dict[str, Any]) -> None:
-        self._fields, self._thread = fields, threading.get_ident()
+        self._fields = fields
+        self._thread = threading.get_ident()
         #: The errors that ``check()`` or the body's loop has raised.
         self._errors: list[Interrupted] = []
         self._coroutines = Coroutines(self._errors)
@@ -91,7 +92,8 @@ class Work:
         self._pool_jobs: dict[int, dict[int, Any]] = {}
         self._has_waited = False
         self._interrupted_at = 0.0
-        self._is_held_back = self._has_ended = False
+        self._is_held_back = False
+        self._has_ended = False
 
     @classmethod
     def for_current_run(cls) -> Work:
@@ -223,7 +225,8 @@ class Work:
         self._coroutines.close()
         error = error or (Interrupted if self._errors else None)
         if error and issubclass(error, LeaseLostError) and not self._has_ended:
-            self._has_ended, waits = True, issubclass(error, Interrupted)
+            waits = issubclass(error, Interrupted)
+            self._has_ended = True
             futures = list(self._futures) if waits else []
             threads = self._threads - {threading.current_thread()} if waits else set()
             for future in futures:

@@ -134,7 +134,8 @@ def _find_downstream(
 
     The body of a chord gets Celery's own ``ChordError``.
     """
-    request, seen = task.request, set()
+    request = task.request
+    seen = set()
     to_visit: list[tuple[Mapping[str, Any], Exception, str]]
     to_visit = [
         (signature, error, state)
@@ -161,7 +162,8 @@ def _chord_body(
     if not member.chord:
         return []
     if interrupted not in ("", member.id) and state == states.REVOKED:
-        body, member.chord = member.chord, None
+        body = member.chord
+        member.chord = None
         return [(body, error, state)]
     if member.chord.get("subtask_type") != "group":  # Celery passes a group the error unwrapped
         error = ChordError(f"Dependency {member.id} raised {error!r}")
@@ -210,7 +212,8 @@ def _claim_chord_part(task: Any, part: Context) -> bool:
 def _single_tasks(signatures: Iterable[Mapping[str, Any]]) -> Iterator[Context]:
     """All single tasks in these signatures, and all downstream of them, as requests."""
     for signature in signatures:
-        kind, options = signature.get("subtask_type"), signature["options"]
+        kind = signature.get("subtask_type")
+        options = signature["options"]
         inner = signature["kwargs"]
         if kind == "chord":
             for member in _single_tasks(maybe_list(inner["header"])):

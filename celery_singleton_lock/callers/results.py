@@ -50,7 +50,8 @@ class SingletonResult(AsyncResult):
 
     def __copy__(self) -> SingletonResult:
         copied = cast(SingletonResult, super().__copy__())
-        copied.is_duplicate, copied.holder = self.is_duplicate, self.holder
+        copied.is_duplicate = self.is_duplicate
+        copied.holder = self.holder
         return copied
 
     def __reduce__(self) -> Any:
@@ -64,7 +65,8 @@ class SingletonResult(AsyncResult):
     def _made_again(cls, make: Any, args: Any, is_duplicate: bool, holder: Holder | None) -> Any:
         """Rebuild a pickled result. Pickles contain this method's name, so do not rename it."""
         result = singleton_result(make(*args))
-        result.is_duplicate, result.holder = is_duplicate, holder
+        result.is_duplicate = is_duplicate
+        result.holder = holder
         return result
 
 

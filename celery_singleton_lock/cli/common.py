@@ -74,7 +74,8 @@ class Subcommand(CeleryCommand):
         self, *args: Any, needs_workers: str = "", needs_queues: str = "", **kwargs: Any
     ) -> None:
         super().__init__(*args, **kwargs)
-        self._needs_workers, self._needs_queues = needs_workers, needs_queues
+        self._needs_workers = needs_workers
+        self._needs_queues = needs_queues
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List only the options. With a recent click, Celery lists the arguments among them."""
@@ -108,7 +109,8 @@ class Subcommand(CeleryCommand):
             raise CeleryCommandException(str(error), exit_code=EXIT_FAILURE) from error
 
     def _invoke_and_name_gaps(self, ctx: click.Context) -> Any:
-        app, gaps = ctx.obj.app, []
+        app = ctx.obj.app
+        gaps = []
         if self._needs_workers and (cause := why_no_remote_control(app)):
             gaps.append(_not_checked(cause, self._needs_workers))
         if self._needs_queues and not may_use_broker(app):

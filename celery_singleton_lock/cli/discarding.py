@@ -67,12 +67,15 @@ def discard(
     """
     app = ctx.obj.app
     target = parse_target(ctx, lock, arguments)
-    key, name, what = target.key, target.lock_name, target.describe("any lock")
+    key = target.key
+    name = target.lock_name
+    what = target.describe("any lock")
     if target.is_task and ":*" not in lock and name not in matching_names(app, lock, [name]):
         with refusal_as_error():  # it would discard calls of tasks that the user has not named
             refuse_if_shared(app, name)
     with connected(app) as connection, closing(Discard(app, connection, key, timeout)) as waiting:
-        found, ended = waiting.find(), 0
+        found = waiting.find()
+        ended = 0
         if found.without_remote_control and not (found.total or is_json):
             raise command_error(describe_unreachable(app, found))
         places = [f"{count} on {worker}" for worker, count in sorted(found.parked.items())]
@@ -160,7 +163,8 @@ def requeue(ctx: click.Context, /, timeout: float, **_: Any) -> None:
 
 def _with_progress(ctx: click.Context, done: str, steps: Iterable[int], total: int) -> int:
     """Add up the steps, and print to stderr now and then how far they have got."""
-    count, said_at = 0, time.monotonic()
+    count = 0
+    said_at = time.monotonic()
     for step in steps:
         count += step
         is_due = time.monotonic() - said_at >= PROGRESS_EVERY

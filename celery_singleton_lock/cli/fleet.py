@@ -171,7 +171,8 @@ def _probe(app: Any) -> Iterator[tuple[str, str]]:
 
     Yields its key and its holder's made-up task id, which is also the owner token.
     """
-    locks, probe_id = AppLocks.of(app), secrets.token_hex(8)
+    locks = AppLocks.of(app)
+    probe_id = secrets.token_hex(8)
     key = probe_key(locks.address.key_prefix)
     locks.store.acquire(LockRequest(key, probe_id, _PROBE_LIVES, Claimant(probe_id, "doctor", 0)))
     try:

@@ -29,7 +29,8 @@ class EscapedLines(str):
 
 def _make_lines(facts: Sequence[str], remedies: Sequence[str]) -> EscapedLines:
     text = EscapedLines("\n".join([*facts, *remedies]))
-    text.facts, text.remedies = facts, remedies
+    text.facts = facts
+    text.remedies = remedies
     return text
 
 

@@ -150,7 +150,10 @@ def _set(
     given: dict[str, Any],
 ) -> None:
     """Set the overrides, and say what they change."""
-    app, locks, key, name = ctx.obj.app, Locks(ctx.obj.app), target.key, target.lock_name
+    app = ctx.obj.app
+    locks = Locks(ctx.obj.app)
+    key = target.key
+    name = target.lock_name
     before = lock_snapshot(locks, key)
     is_ceiling = target.is_task and not given["may_raise"]
     locks.set_limit(
@@ -208,7 +211,8 @@ def _own(task: LockOptions, override: Override) -> int | tuple[Rate, ...] | None
 
 def _on_ceiling(tasks: Sequence[LockOptions], ceiling: Override) -> Iterator[str]:
     """A line if the operator may have meant to raise something, which a ceiling never does."""
-    kind, own = kind_of(ceiling), [_own(task, ceiling) for task in tasks]
+    kind = kind_of(ceiling)
+    own = [_own(task, ceiling) for task in tasks]
     ceiling_only = (
         "An override for a whole task is only an upper bound. To raise values, add --raise"
     )
@@ -281,7 +285,9 @@ def _on_workers(app: Any, name: str, seconds: float) -> Iterator[str]:
 
 def _reset(ctx: click.Context, target: Target) -> None:
     """End the overrides, and say which others stay."""
-    locks, name, what = Locks(ctx.obj.app), target.lock_name, target.describe()
+    locks = Locks(ctx.obj.app)
+    name = target.lock_name
+    what = target.describe()
     is_reset = locks.reset_limit(target.key)
     if target.is_task:
         staying = _describe_lock_overrides(locks, name)

@@ -174,7 +174,8 @@ def _echo_rows(
     columns += [_STEPS] if has_steps else ()
     if arguments is not None:
         columns.append(_ARGUMENTS)
-    cells, colours = [], []
+    cells = []
+    colours = []
     for rows in by_lock:
         first = rows[0]
         # The one row of a lock with a rate shows a holder that needs attention, or else the oldest.

@@ -22,9 +22,12 @@ from .layout import lines
 from .output import as_data, describe_steps, span
 from .workflows import WAITS, find_queued_steps
 
-#: What may be known of a run: it is alive; its worker is dead; its worker does not answer, and may
-#: be busy or dead; its worker answers and does not run it; nobody can be asked.
-RUNS, DEAD, SILENT, GONE, UNKNOWN = "runs", "dead", "silent", "gone", "unknown"
+# What may be known of a run.
+RUNS = "runs"  # it is alive
+DEAD = "dead"  # its worker is dead
+SILENT = "silent"  # its worker does not answer, and may be busy or dead
+GONE = "gone"  # its worker answers, and does not run it
+UNKNOWN = "unknown"  # nobody can be asked
 #: Workers have no remote control, and the run has missed no renewal of its lock.
 RENEWS = "renews"
 #: The run held its lock when that was read, and has released it since.
@@ -53,7 +56,8 @@ class RunStates:
         for task in tasks_that_lock(app):
             options = task._singleton_options
             self._ttls.setdefault(options.lock_name, []).append(options.lock_ttl)
-        found, began_at = list(found), time.monotonic()
+        found = list(found)
+        began_at = time.monotonic()
         runs = [
             status for status in found if not status.workflow or status.workflow.is_first_run_on
         ]
@@ -61,10 +65,12 @@ class RunStates:
             status.holder for status in runs if status.holder and status.holder.state == "held"
         ]
         asked = [holder for holder in holders if holder.task_id]
-        workers, ids = [holder.worker for holder in asked], [holder.task_id for holder in asked]
+        workers = [holder.worker for holder in asked]
+        ids = [holder.task_id for holder in asked]
         self._answers: dict[str, Any] = {}
         self._revoked: dict[str, Any] = {}
-        self._has_asked, self._can_ask = True, not why_no_remote_control(app)
+        self._has_asked = True
+        self._can_ask = not why_no_remote_control(app)
         if ids:
             try:
                 self._answers = ask_workers(app, "query_task", seconds, workers, ids=ids)
@@ -106,10 +112,12 @@ class RunStates:
             (status.key, status.holder): (state, text) for status, state, text in findings
         }
         # The store may have been read between two steps, or just before the first run ended.
-        keys, passed = list({status.key for status in idle}), time.monotonic() - began_at
+        keys = list({status.key for status in idle})
+        passed = time.monotonic() - began_at
         latest = dict(zip(keys, Locks(self._app).workflows(keys), strict=True))
         for status in idle:
-            then, now = status.workflow, status._replace(workflows=latest[status.key]).workflow
+            then = status.workflow
+            now = status._replace(workflows=latest[status.key]).workflow
             if then and (now is None or _has_moved(then, now, passed)):
                 self._findings[status.key, status.holder] = RUNS, ""
 
@@ -172,10 +180,12 @@ class RunStates:
 
     def describe(self, status: LockSnapshot) -> str:
         """Whether the holder is still running, one fact a line. For a workflow, also its steps."""
-        run_state, flow = self.of(status), status.workflow
+        run_state = self.of(status)
+        flow = status.workflow
         if not (flow and status.holder):
             return describe(run_state, status)
-        parts, name = [describe_steps(flow)], (status.key, status.holder)
+        parts = [describe_steps(flow)]
+        name = (status.key, status.holder)
         if flow.is_first_run_on:
             began = f"Its first task started on {status.holder.worker} (pid {status.holder.pid})"
             parts.insert(0, f"{began} and has not reported finishing")
@@ -258,7 +268,8 @@ def is_alive(run_state: str) -> bool | None:
 
 def describe(run_state: str, status: LockSnapshot) -> str:
     """What has become of the holder, one fact a line; empty if it runs or nothing is known."""
-    left, what = span(_left(status)), "its seat" if status.is_shared else "the lock"
+    left = span(_left(status))
+    what = "its seat" if status.is_shared else "the lock"
     return {
         DEAD: lines(
             f"Its process appears to be dead: it has not renewed {what}, which expires in {left}",

@@ -256,7 +256,8 @@ def choose_holder(status: LockSnapshot, typed: str | None) -> Holder:
     Raises:
         CeleryCommandException: That is not one holder. The message says what to type for each.
     """
-    lock, holders = short(status.key), status.holders
+    lock = short(status.key)
+    holders = status.holders
     if not holders:
         raise command_error(f"Nobody holds {lock}")
     meant = holders if typed is None else _holders_named(typed, holders)

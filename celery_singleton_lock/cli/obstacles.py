@@ -114,7 +114,8 @@ def describe_holders(status: LockSnapshot, run_states: RunStates | None = None) 
 
 def how_to_unblock(status: LockSnapshot, run_states: RunStates | None = None) -> str:
     """The commands to end the lock's pause and to release a dead holder, where these apply."""
-    lock, parts = short(status.key), []
+    lock = short(status.key)
+    parts = []
     if status.pause:
         is_whole_task = is_of_task(status.pause)
         name = shorten(name_and_digest(status.key)[0])

@@ -138,7 +138,8 @@ def task_pause_as_data(paused: TaskPause) -> dict[str, Any]:
 
 def seats_taken(status: LockSnapshot) -> str:
     """The sentence ``2 of 3 seats are taken``; empty unless the holders share the lock."""
-    count, limit = len(status.seats), status.limit
+    count = len(status.seats)
+    limit = status.limit
     if not status.is_shared:
         return ""
     if limit == UNLIMITED:

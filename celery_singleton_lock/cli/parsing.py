@@ -80,7 +80,8 @@ def names_like(text: str, known: Iterable[str]) -> list[str]:
     The name itself, whole or shortened; a name that a terminal has cut in the middle; the name in
     other case; the last part, as ``report`` of ``shop.report``; any part.
     """
-    known, wanted = list(known), strip_quotes(text, has_end=True)
+    known = list(known)
+    wanted = strip_quotes(text, has_end=True)
     if text in known:
         return [text]
     if shortened := [name for name in known if name != shorten(name) == wanted]:
@@ -226,7 +227,8 @@ def other_spellings(values: Sequence[Any]) -> Iterator[list[Any]]:
 
     A command line has no types, so a text may also stand for a date or a UUID.
     """
-    choices, left = [], MOST_SPELLED
+    choices = []
+    left = MOST_SPELLED
     for value in values:
         others = _spellings(value) if left > 0 else []
         left -= bool(others)

@@ -47,8 +47,10 @@ def pause(
     their on_conflict says, but duplicates of a waiting call are still dropped.
     """
     app = ctx.obj.app
-    locks, target = Locks(app), parse_target(ctx, lock)
-    key, name = target.key, target.lock_name
+    locks = Locks(app)
+    target = parse_target(ctx, lock)
+    key = target.key
+    name = target.lock_name
     with refusal_as_error():
         locks.pause(key, seconds, reason)
     confirm(ctx, f"Paused {target.describe()} for {span(seconds)}")
@@ -82,8 +84,10 @@ def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
     Exits with 1 if it was not paused, or if the lock stays paused because its whole task is.
     """
     app = ctx.obj.app
-    locks, target = Locks(app), parse_target(ctx, lock)
-    key, name = target.key, target.lock_name
+    locks = Locks(app)
+    target = parse_target(ctx, lock)
+    key = target.key
+    name = target.lock_name
     if locks.resume(key):
         confirm(ctx, f"Resumed {target.describe()}")
         if target.is_task:
@@ -101,7 +105,8 @@ def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
 
 def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
     """Lines on what may run although all locks of this name are paused."""
-    locks, setups = Locks(app), setups_unless_down(app, name, seconds)
+    locks = Locks(app)
+    setups = setups_unless_down(app, name, seconds)
     found = with_seats(
         locks, (status for status in locks if name_and_digest(status.key)[0] == name)
     )

@@ -100,7 +100,8 @@ class Queues:
 
     def search_unacked(self, texts: Iterable[str]) -> dict[str, bool]:
         """The texts that an unacknowledged message has, each with whether that is in a backlog."""
-        missing, found = set(texts), dict[str, bool]()
+        missing = set(texts)
+        found = dict[str, bool]()
         with connected(self._app) as connection:
             if not _is_redis(connection):
                 return {}
@@ -126,7 +127,8 @@ def _bound(channel: Any) -> Iterator[str]:
     """
     from ..locking.stores.redis.admin import LISTED, as_pattern
 
-    client, prefix = redis_client(channel), channel.global_keyprefix
+    client = redis_client(channel)
+    prefix = channel.global_keyprefix
     tables = prefix + channel.keyprefix_queue % "*"
     # as_pattern() escapes glob characters, so the final "*" is left out of it.
     for table in client.scan_iter(match=as_pattern(tables[:-1]) + "*", count=LISTED):
@@ -138,16 +140,19 @@ def _bound(channel: Any) -> Iterator[str]:
 
 def _queued(channel: Any, names: Iterable[str], starts: Sequence[str]) -> Iterator[Message]:
     """Yield the messages in these Redis queues whose id may begin with one of ``starts``."""
-    client, prefix = redis_client(channel), channel.global_keyprefix
+    client = redis_client(channel)
+    prefix = channel.global_keyprefix
     texts = [json.dumps(start)[:-1].encode() for start in starts]
     for name in names:
         ahead = 0
         for key in priority_lists(channel, name):
-            left, count = client.llen(prefix + key), 10
+            left = client.llen(prefix + key)
+            count = 10
             while left > 0:  # workers fetch from the end
                 batch = client.lrange(prefix + key, max(0, left - count), left - 1)
                 largest = max(map(len, batch), default=1)
-                left, count = left - count, min(READ_AT_ONCE, 1 + BYTES_AT_ONCE // largest)
+                left = left - count
+                count = min(READ_AT_ONCE, 1 + BYTES_AT_ONCE // largest)
                 for text in reversed(batch):
                     if any(marker in text for marker in texts):  # much faster than to parse it
                         yield _read(json.loads(text))._replace(queue=name, ahead=ahead)
@@ -158,7 +163,8 @@ def _unacked(
     broker: Redis, channel: Any, is_meant: Callable[[str], bool], starts: Sequence[str]
 ) -> Iterator[Message]:
     """Yield the messages that are meant among those in backlogs, and those that workers have."""
-    client, index = redis_client(channel), channel.global_keyprefix + channel.unacked_index_key
+    client = redis_client(channel)
+    index = channel.global_keyprefix + channel.unacked_index_key
     for tag, entry in broker.search([json.dumps(start)[:-1] for start in starts]):
         payload, exchange, routing_key = json.loads(entry)
         message = _read(payload)._replace(queue=routing_key or exchange)
@@ -177,6 +183,7 @@ def _unacked(
 
 def _read(message: dict[str, Any]) -> Message:
     """The task id and name of a raw kombu message. The caller fills in the queue."""
-    headers, properties = message.get("headers") or {}, message.get("properties") or {}
+    headers = message.get("headers") or {}
+    properties = message.get("properties") or {}
     task_id = headers.get("id") or properties.get("correlation_id")
     return Message(str(task_id), str(headers.get("task") or ""), "")

@@ -143,7 +143,8 @@ def _workflow_may_be_active(
     than its workers. So its lock is watched, unless a queued step has prolonged that.
     """
     run_states = RunStates(ctx.obj.app, [status], seconds)
-    text, cause = run_states.describe(status), why_no_remote_control(ctx.obj.app)
+    text = run_states.describe(status)
+    cause = why_no_remote_control(ctx.obj.app)
     if is_alive(run_states.of(status)) is False:
         if not (may_wait and cause) or (status.workflow and status.workflow.queued):
             return False, text
@@ -166,7 +167,8 @@ def _may_still_run(
     ``seconds`` to answer. If it does not or cannot, and ``may_wait`` is set, watch the lock for up
     to a ttl to see whether it is renewed. The command ends if the holder has it no longer by then.
     """
-    app, holder = ctx.obj.app, status.holder
+    app = ctx.obj.app
+    holder = status.holder
     if holder is None or holder.state != "held":
         return False, lines(
             "The task is not running at the moment",
@@ -204,7 +206,8 @@ def _may_still_run(
 
 def _watch(ctx: click.Context, run_states: RunStates, status: LockSnapshot, why: str) -> str:
     """The state of a holder by its renewals. The command ends if it has the lock no longer."""
-    locks, holder = Locks(ctx.obj.app), cast(Holder, status.holder)
+    locks = Locks(ctx.obj.app)
+    holder = cast(Holder, status.holder)
     ctx.obj.error(f"{why}. Waiting to see whether the lock is renewed")
     run_state = run_states.watched(status, lambda: lock_snapshot(locks, status.key).about(holder))
     if not run_state:
@@ -214,13 +217,15 @@ def _watch(ctx: click.Context, run_states: RunStates, status: LockSnapshot, why:
 
 def how_to_end(ctx: click.Context, holder: Holder, seconds: float) -> list[str]:
     """Lines that say how to end the holder's run, by means that work on its worker's pool."""
-    app, worker = ctx.obj.app, holder.worker
+    app = ctx.obj.app
+    worker = holder.worker
     try:
         setups = ask_setups(app, [worker], seconds)
         pool = fetch_pools(app, setups, seconds).get(worker)
     except CeleryCommandException:  # the broker is down, so terminate would not arrive either
         pool = None
-    kill, where = f"kill -9 {holder.pid}", f"on the host of {worker}"
+    kill = f"kill -9 {holder.pid}"
+    where = f"on the host of {worker}"
     expires = "After the process is killed, the lock expires within its TTL"
     kill_it = remedy("To stop the task", kill, where)
     if pool is None:

@@ -84,7 +84,8 @@ def _print(
     colours: Sequence[str],
 ) -> None:
     if not ctx.obj.quiet:
-        rows, colours = [[column.title for column in columns], *rows], ["", *colours]
+        rows = [[column.title for column in columns], *rows]
+        colours = ["", *colours]
     widths = [max(map(len, cells)) for cells in zip(*rows, strict=True)]
     for cells, colour in zip_longest(rows, colours[: len(rows)]):
         line = (" " * GAP).join(map(str.ljust, cells, widths)).rstrip()
@@ -106,15 +107,18 @@ def fitted(
     for number in sorted(range(len(columns)), key=lambda n: -(columns[n].priority or 0)):
         if number not in shown and sum(least[n] + GAP for n in shown) + least[number] <= width:
             shown = sorted([*shown, number])
-    columns, rows = [columns[n] for n in shown], [[row[n] for n in shown] for row in rows]
-    widths, least = [widths[n] for n in shown], [least[n] for n in shown]
+    columns = [columns[n] for n in shown]
+    rows = [[row[n] for n in shown] for row in rows]
+    widths = [widths[n] for n in shown]
+    least = [least[n] for n in shown]
     room = width - GAP * (len(columns) - 1)
     for number, column in enumerate(columns):  # an id is shown whole, or cut to its minimum
         if column.is_id:
             others = sum(least) - least[number]
-            least[number] = widths[number] = (
-                widths[number] if others + widths[number] <= room else least[number]
-            )
+            if others + widths[number] <= room:
+                least[number] = widths[number]
+            else:
+                widths[number] = least[number]
     while sum(widths) > room and widths != least:
         longest = max(range(len(widths)), key=lambda n: widths[n] - least[n])
         widths[longest] -= 1

@@ -128,11 +128,14 @@ def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str |
 
 def _calls(ctx: click.Context, typed: str, arguments: Sequence[str], any_part: bool) -> list[_Call]:
     """What the user may mean: one task's call, or each way to take a lock of that name."""
-    app, args, kwargs = ctx.obj.app, ctx.params["args"], ctx.params["kwargs"]
+    app = ctx.obj.app
+    args = ctx.params["args"]
+    kwargs = ctx.params["kwargs"]
     tasks = {task.name: task for task in tasks_that_lock(app)}
     if typed not in tasks:
         typed, inner_args, inner_kwargs = parse_call(typed)
-        args, kwargs = [*inner_args, *args], {**inner_kwargs, **kwargs}
+        args = [*inner_args, *args]
+        kwargs = {**inner_kwargs, **kwargs}
     in_use = () if typed in tasks else TaskPauses(app).lock_names()
     meant = matching_names(app, typed, in_use, any_part)
     lock_name = only_lock_name(typed, meant)
@@ -158,7 +161,8 @@ def _with_arguments(call: _Call, arguments: Sequence[str]) -> _Call:
 
     ``month=May`` is a keyword argument if the task accepts that name, and else a positional one.
     """
-    positional, named = [*call.args], {**call.kwargs}
+    positional = [*call.args]
+    named = {**call.kwargs}
     parameters = call.task._singleton_own_options.signature.parameters if call.task else {}
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     for argument in arguments:
@@ -173,7 +177,8 @@ def _with_arguments(call: _Call, arguments: Sequence[str]) -> _Call:
 
 def _pick_call(calls: Sequence[_Call]) -> tuple[_Call, LockSnapshot]:
     """The first of these calls whose lock is in use, or else the first that has a lock key."""
-    found, errors = [], []
+    found = []
+    errors = []
     for call in calls:
         try:
             found.append((call, lock_snapshot(Locks(call.app), _key(call))))
@@ -199,7 +204,8 @@ def _key(call: _Call) -> str:
     if isinstance(options.lock_args, tuple):  # of names
         # Just as many values as lock_args has names: take them for those parameters.
         if len(args) == len(options.lock_args) < len(parameters) and not kwargs:
-            args, kwargs = (), dict(zip(options.lock_args, args, strict=True))
+            kwargs = dict(zip(options.lock_args, args, strict=True))
+            args = ()
         # Pass None for omitted parameters that the signature requires and the key ignores.
         required = [
             name for name, parameter in parameters.items() if parameter.default is parameter.empty
@@ -218,7 +224,8 @@ def _key_with_headers(found: Lock, headers: dict[str, str]) -> str:
     try:
         found = found.with_headers(headers)
     except ConfigurationError as error:
-        name, names = shorten(found._options.lock_name), found._options.lock_headers
+        name = shorten(found._options.lock_name)
+        names = found._options.lock_headers
         options = " ".join(f"--header {header}=VALUE" for header in names)
         text = f"The lock {name} depends on message headers. Pass these, and no others: {options}"
         text = text if names else f"No header is part of the lock {name}. Remove --header"
@@ -231,7 +238,8 @@ _SEVERAL = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 def similar_lock_hints(call: _Call) -> Iterator[str]:
     """Hints for a call whose lock is free: held locks of its task that the user may have meant."""
-    name, locks = call.lock_name, Locks(call.app)
+    name = call.lock_name
+    locks = Locks(call.app)
     for other in _alternative_calls(call):
         try:
             status = locks.status(_key(other))
@@ -260,7 +268,8 @@ def _alternative_calls(call: _Call) -> Iterator[_Call]:
 
     A single list, dict or ``a,b`` may stand for all arguments, and ``7`` for ``"7"``.
     """
-    args, kwargs = call.args, call.kwargs
+    args = call.args
+    kwargs = call.kwargs
     if len(args) == 1 and isinstance(args[0], list):
         yield call._replace(args=args[0])
     if len(args) == 1 and isinstance(args[0], dict):

@@ -17,7 +17,8 @@ from .output import age, span
 
 def list_waiters(app: Any, key: str, seconds: float) -> list[Waiter]:
     """The lock's line. The store lists only the first runs of a worker, so that is asked too."""
-    line, answers = Locks(app).line(key), {}
+    line = Locks(app).line(key)
+    answers = {}
     pids = {waiter.worker: waiter.pid for waiter in line if waiter.behind}
     with suppress(CeleryCommandException):  # without the broker, the store still shows the first
         answers = ask_workers(app, COMMAND, seconds, list(pids), line_of=key)

@@ -43,9 +43,11 @@ def expected_wait(status: LockSnapshot, ahead: int) -> Wait | None:
     most = max(known) if len(known) == len(waits) else None
     for override in status.overrides:  # other numbers apply after its end
         if override.seconds_left < (most or least):
-            least, most = min(least, override.seconds_left), None
+            least = min(least, override.seconds_left)
+            most = None
     if status.pause:
-        least, most = max(least, status.pause.ttl_left or 0.0), None
+        least = max(least, status.pause.ttl_left or 0.0)
+        most = None
     return Wait(round(least, 3), most and round(most, 3)) if least or most else None
 
 

@@ -20,8 +20,9 @@ from .common import ask_workers
 from .layout import lines
 from .queues import Queues
 
-#: A queued step was found; a worker has one and does not say so; one may be where nobody can look.
-WAITS, FETCHED, MAY_WAIT = "waits", "fetched", "may wait"
+WAITS = "waits"  # a queued step was found
+FETCHED = "fetched"  # a worker has one, and does not say so
+MAY_WAIT = "may wait"  # one may be where nobody can look
 #: For how many workflows the broker is searched, because each makes that search slower for Redis.
 MOST_SEARCHED = 10
 #: How many steps of a workflow are read at once. That takes Redis about a ms.
@@ -38,7 +39,8 @@ def find_queued_steps(
     Raises:
         CeleryCommandException: The broker is down.
     """
-    queues, flows = Queues(app), [status.workflow for status in idle if status.workflow]
+    queues = Queues(app)
+    flows = [status.workflow for status in idle if status.workflow]
     tasks = {step.task_name for flow in flows for step in flow.queued_steps}
     counts = {name: queues.count(name) for name in {*queues.names(), *default_queues(app, tasks)}}
     answers = ask_workers(app, COMMAND, seconds, workflows=True)
@@ -56,7 +58,8 @@ def find_queued_steps(
         places.append("a backlog")
     can_ask = not why_no_remote_control(app)
     for status, flow in zip(idle, flows, strict=True):
-        token, more = flow.fencing_token, []
+        token = flow.fencing_token
+        more = []
         if is_readable and token in missing[MOST_SEARCHED:]:
             more.append("a backlog")
         if has_quorum_queues(app) and _has_delayed_step(app, status):

@@ -44,10 +44,14 @@ class _LockList(ChangeList):
         self.paginator = model_admin.get_paginator(request, rows, self.list_per_page)
         # Locks come and go, so a page that existed a moment ago may be gone. Show the last one.
         page = self.paginator.get_page(self.page_num)
-        self.page_num, self.result_list = page.number, [_as_model(row) for row in page]
-        self.result_count, self.multi_page = len(rows), page.has_other_pages()
+        self.page_num = page.number
+        self.result_list = [_as_model(row) for row in page]
+        self.result_count = len(rows)
+        self.multi_page = page.has_other_pages()
         self.show_full_result_count = True
-        self.show_all = self.can_show_all = self.show_admin_actions = False
+        self.show_all = False
+        self.can_show_all = False
+        self.show_admin_actions = False
         _show_warnings(request, reports)
         if not rows and self.query.strip():
             link = model_admin.link("task", "Look it up as a task id", id=self.query)
@@ -133,7 +137,8 @@ class LockAdmin(admin.ModelAdmin):
         """Never, not even for superusers."""
         return False
 
-    has_change_permission = has_delete_permission = has_add_permission
+    has_change_permission = has_add_permission
+    has_delete_permission = has_add_permission
 
     def has_module_permission(self, request: Any) -> bool:
         """Show the menu entry only to those who may follow it."""
@@ -207,7 +212,8 @@ class LockAdmin(admin.ModelAdmin):
         return self._page(request, f"Lock {escape(short(key))}", sections)
 
     def _task_view(self, request: Any) -> Any:
-        typed, reports = request.GET.get("id", ""), self.reports(request)
+        typed = request.GET.get("id", "")
+        reports = self.reports(request)
         if not typed.strip():
             raise Http404("No task id was given")
         sections = {"Where it is": [reports.task(typed)]}

@@ -39,7 +39,8 @@ def for_limits(lock: LockSnapshot) -> Iterator[EscapedLines]:
 
     They have the values in force, so that nothing changes if somebody forgets to edit them.
     """
-    subject, duration = _subject(lock), ("--for", "1h")
+    subject = _subject(lock)
+    duration = ("--for", "1h")
     if lock.is_shared:
         limit = amount(lock.limit)
         yield suggest(

@@ -119,8 +119,10 @@ class Reports:
                 f"Set {add_namespace(app, 'singleton_store_url')} to a Redis URL"
             )
         tasks_that_lock(app)  # raises here, where it cannot be mistaken for an error of the broker
-        self._app, self._locks = app, Locks(app)
-        self._seconds, self._with_arguments = seconds, with_arguments
+        self._app = app
+        self._locks = Locks(app)
+        self._seconds = seconds
+        self._with_arguments = with_arguments
         self.warnings: list[str] = []
         if cause := why_no_remote_control(app):
             self._warn(f"Holders are judged only by their lock renewals, because {cause}.")
@@ -193,7 +195,8 @@ class Reports:
             if row.holder is None:
                 yield Entry(lines("Nobody holds this lock"))
                 return
-            phrase, task_id = describe_tenure(row.holder, row.workflow), row.holder.task_id
+            phrase = describe_tenure(row.holder, row.workflow)
+            task_id = row.holder.task_id
             text = lines(
                 phrase[:1].upper() + phrase[1:],
                 states.describe(row) or _IS_ALIVE.get(states.of(row), ""),

@@ -65,7 +65,8 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
         ]
 
     def message_terms(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
-        sent, (seats, rates) = read_terms(headers), options.terms
+        sent = read_terms(headers)
+        seats, rates = options.terms
         if sent is None:
             return None
         # During a deploy, the caller's task may have had other options than this one.

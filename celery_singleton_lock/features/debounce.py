@@ -73,7 +73,8 @@ class Debounce(Rerun, ReceiveHooks["BaseRequest"]):
 
     name = "debounce"
     key_kinds = ("newest", "burst")
-    needs_delayed_calls = may_be_debounced = True
+    needs_delayed_calls = True
+    may_be_debounced = True
     remark_on_delay = "It is debounced, so a newer call may replace it"
 
     def defaults(self, task_class: Any) -> Mapping[str, Any]:
@@ -167,7 +168,8 @@ def _check_lock_args(options: LockOptions) -> None:
 
 
 def _check_max_wait(options: LockOptions) -> None:
-    max_wait, countdown = options.lock_debounce_max_wait, options.lock_debounce
+    max_wait = options.lock_debounce_max_wait
+    countdown = options.lock_debounce
     if max_wait is None:
         return
     fact = f"lock_debounce_max_wait of task {options.task_name} is {max_wait:g} s"
@@ -192,10 +194,13 @@ def _note_in_background(request: BaseRequest, is_revoked: bool) -> None:
     """
     if not request.eta:
         return
-    locks, delivery, key = AppLocks.of(request.app), request.delivery, key_in_main_process(request)
+    locks = AppLocks.of(request.app)
+    delivery = request.delivery
+    key = key_in_main_process(request)
     if not key or request.expires is not None:
         return
-    task, claimant = request.task, Claimant(task_id_str(request.id), request.hostname, os.getpid())
+    task = request.task
+    claimant = Claimant(task_id_str(request.id), request.hostname, os.getpid())
 
     def note() -> None:
         call = _delayed_call(task, key, claimant, delivery.headers)
@@ -215,7 +220,8 @@ def _delayed_call(
     ``send_task`` does not add. A run that was requeued has no countdown left, so it gives way
     only to a call that is about due. That thins out the calls that a pause has held up.
     """
-    generation, waiting = read_generation(headers), Waiting.from_headers(headers)
+    generation = read_generation(headers)
+    waiting = Waiting.from_headers(headers)
     if not (generation and headers.get("eta")) or headers.get("retries") or waiting.is_redelivered:
         return None
     if waiting.requeues:
@@ -225,7 +231,8 @@ def _delayed_call(
     except (ValueError, OverflowError):  # a year that has no timestamp
         return None
     published_us = read_generation(headers, CONTINUED_AT) or generation
-    countdown, due_in = due_at - published_us / 1_000_000, max(0.0, due_at - time.time())
+    countdown = due_at - published_us / 1_000_000
+    due_in = max(0.0, due_at - time.time())
     if not 0 < countdown <= LONGEST or due_in > LONGEST:
         return None
     max_wait = task.lock_debounce_max_wait
@@ -297,13 +304,16 @@ class _Burst:
 
 
 def _in_memory(record: Record, now_ms: int, event: str, own_generation: int, **args: Any) -> Any:
-    burst = record.value = record.value or _Burst()
+    burst = record.value or _Burst()
+    record.value = burst
     if event == "received" and own_generation > burst.generation:
         burst.newest = args["own_task_id"], args["own_worker"], args["own_pid"], own_generation
-        burst.generation, burst.due_ms = own_generation, now_ms + args["due_in_ms"]
+        burst.generation = own_generation
+        burst.due_ms = now_ms + args["due_in_ms"]
         record.expires_at_ms = now_ms + args["due_in_ms"] + args["lives_ms"]
     elif event == "revoked" and own_generation == burst.generation:
-        burst.due_ms, burst.until_ms = math.inf, 0
+        burst.due_ms = math.inf
+        burst.until_ms = 0
     elif event == "due" and burst.newest and own_generation != burst.passed:
         starts_ms = max(now_ms, burst.due_ms)
         gives_way = own_generation < burst.generation and starts_ms <= now_ms + args["soon_ms"]
@@ -314,7 +324,8 @@ def _in_memory(record: Record, now_ms: int, event: str, own_generation: int, **a
             if gives_way:
                 burst.in_time = in_time
             else:
-                burst.passed, burst.until_ms = own_generation, 0
+                burst.passed = own_generation
+                burst.until_ms = 0
         return burst.newest if gives_way else None
     return None
 

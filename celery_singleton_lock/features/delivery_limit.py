@@ -28,11 +28,13 @@ class DeliveryLimit(Feature, RedeliveryHooks):
     key_kinds = ("starts",)
 
     def after_redelivery(self, run: Run) -> None:
-        delivery, task = run.delivery, run.task
+        delivery = run.delivery
+        task = run.task
         if delivery.limit is None or not task.acks_late:
             return
         name = message_key(run.key, "starts", delivery.message_digest(run.id))
-        starts, refusals = 0, run.locks.refusals("the delivery limits of queues are not enforced")
+        starts = 0
+        refusals = run.locks.refusals("the delivery limits of queues are not enforced")
         with refusals.logged():
             starts = run.locks.store.count_start(name, delivery.owner_token, REMEMBERED_FOR)
         if starts <= delivery.limit:  # the start at the first delivery is not counted
@@ -67,7 +69,8 @@ return redis.call("ZCARD", starts)
 
 
 def _in_memory(starts: Record, now_ms: int, own_token: str, lives_ms: int) -> int:
-    starts.value, starts.expires_at_ms = {*(starts.value or ()), own_token}, now_ms + lives_ms
+    starts.value = {*(starts.value or ()), own_token}
+    starts.expires_at_ms = now_ms + lives_ms
     return len(starts.value)
 
 

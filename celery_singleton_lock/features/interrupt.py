@@ -81,7 +81,8 @@ class Interrupt(Rerun, ReceiveHooks["BaseRequest"], ConflictHooks):
     name = "interrupt"
     key_kinds = ("newest", "called")
     store_flags = ("knows_operations",)
-    interrupts = may_be_debounced = True
+    interrupts = True
+    may_be_debounced = True
 
     def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
         found = super().warnings(task_class, options)
@@ -113,13 +114,15 @@ class Interrupt(Rerun, ReceiveHooks["BaseRequest"], ConflictHooks):
         continue_on_arrival(request)
         # A call without a generation, or from a clock that is ahead, is as new as its arrival. By
         # the time that it gets a slot, newer calls may have come.
-        locks, sent = AppLocks.of(request.app), request.request_dict
+        locks = AppLocks.of(request.app)
+        sent = request.request_dict
         now_us = int((time.time() + locks.clock_ahead) * 1_000_000)
         if not 0 < read_generation(sent) < now_us + _TOLERANCE_US:
             sent[GENERATION] = now_us
         if request.waiting.place or request.expires is not None:
             return
-        due_in, its_request = seconds_until(request.app, request.eta, None), weakref.ref(request)
+        due_in = seconds_until(request.app, request.eta, None)
+        its_request = weakref.ref(request)
         if request.lock_options and request.lock_options.is_workflow:
             request.call_later(due_in + POLL_INTERVAL, partial(_keep_stopping, its_request))
         if request.waiting.requeues and request.waiting.away_since is None:
@@ -161,7 +164,8 @@ class Interrupt(Rerun, ReceiveHooks["BaseRequest"], ConflictHooks):
 
     def after_acquire(self, run: Run) -> None:
         abort = Abort.for_current_thread(getattr(run.task.run, "__code__", None))
-        watch = vars(run)[_WATCH] = _Watch(_run_as_call(run), abort, weakref.ref(run))
+        watch = _Watch(_run_as_call(run), abort, weakref.ref(run))
+        vars(run)[_WATCH] = watch
         _watches.set((*(other for other in _watches.get() if other.run()), watch))
         run.locks.part(_watching_thread).add(watch, run.key, POLL_INTERVAL)
 
@@ -255,7 +259,8 @@ class _Call:
     def stop_workflow(self) -> None:
         """If an older call's workflow has the lock, no step may be there to read the note."""
         if self.options.is_workflow:
-            store, options = cast(KeepsWorkflows, self.locks.store), self.options
+            store = cast(KeepsWorkflows, self.locks.store)
+            options = self.options
             store.stop_steps(self.key, options.task_name, self.generation, options.lock_ttl)
 
 
@@ -264,7 +269,8 @@ def _run_as_call(run: Run) -> _Call:
 
 
 def _request_as_call(request: BaseRequest) -> _Call | None:
-    key, locks = key_in_main_process(request), AppLocks.of(request.app)
+    key = key_in_main_process(request)
+    locks = AppLocks.of(request.app)
     if not key or request.lock_options is None:
         return None
     claimant = Claimant(task_id_str(request.id), request.hostname, os.getpid())
@@ -354,10 +360,12 @@ class _Watch:
 
 def _watching_thread(locks: AppLocks) -> Poller[_Watch]:
     def poll(watches: list[_Watch]) -> None:
-        keys, store = [watch.call.note_key for watch in watches], cast(RunsOperations, locks.store)
+        keys = [watch.call.note_key for watch in watches]
+        store = cast(RunsOperations, locks.store)
         answers = store.run_operations(NEWEST_CALL, keys, **_ONLY_ASKING)
         for watch, noted in zip(watches, answers, strict=True):
-            run, newer = watch.run(), watch.call.newer_call(noted)
+            run = watch.run()
+            newer = watch.call.newer_call(noted)
             if run is None:  # a signal has kept Celery from calling task_postrun
                 thread.remove(watch)
             elif newer and watch.call.stops_for(noted) and not store.status(run.named_key).pause:
@@ -433,7 +441,8 @@ _ONLY_ASKING: Mapping[str, Any] = {
 def _in_memory(note: Record, now_ms: int, event: str, own_generation: int, **args: Any) -> Any:
     now_us = (now_ms + 1) * 1000  # now_ms is rounded
     noted = note.value if note.value and note.value[3] <= now_us else None
-    own, continued = min(own_generation, now_us), args.get("own_continued", 0)
+    own = min(own_generation, now_us)
+    continued = args.get("own_continued", 0)
     if event == "received" and (own, continued) > ((noted[3], noted[5]) if noted else (0, 0)):
         claimant = args["own_task_id"], args["own_worker"], args["own_pid"]
         note.value = *claimant, own, args["own_after"], continued

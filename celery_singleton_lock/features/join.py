@@ -157,7 +157,8 @@ def _joined_outcome(run: Run, find_stand_in: Callable[[str], str]) -> StoredOutc
     ``find_stand_in`` says which run ran instead of another. If it names none, this run, or one
     that was looked at before, the last outcome is returned, although it cannot be shared.
     """
-    joined, seen = run.waiting.joined, {"", run.id}
+    joined = run.waiting.joined
+    seen = {"", run.id}
     while True:
         seen.add(joined)
         outcome = stored_outcome(run.task, joined)
@@ -175,7 +176,8 @@ def _stand_in_key(key: str, joined: str) -> str:
 
 def _wait_for_grace(run: Run, outcome: StoredOutcome) -> None:
     """Requeue a run that has found the lock free, if the joined run's outcome may still come."""
-    waiting, left = run.waiting, JOIN_GRACE - run.waiting.free_for
+    waiting = run.waiting
+    left = JOIN_GRACE - run.waiting.free_for
     if outcome.is_sharable or outcome.has_nothing_to_share or waiting.place or left <= 0:
         return
     countdown = min(requeue_delay(waiting.requeues), left)

@@ -81,7 +81,8 @@ def send_callers_key(call: Call, headers: dict[str, Any]) -> None:
 
 def key_in_main_process(request: BaseRequest) -> str | None:
     """The lock key of a call that a worker has received; ``None`` if only its run can derive it."""
-    delivery, options = request.delivery, request.lock_options
+    delivery = request.delivery
+    options = request.lock_options
     if delivery.key or options is None:
         return delivery.key
     values = options.header_values(request.message.headers)

@@ -123,8 +123,10 @@ class Parameters:
         more_args: Sequence[Any] = tuple(args[len(self._positional) :])
         more_kwargs = {name: value for name, value in kwargs.items() if name not in by_name}
         if self._var_args:
-            arguments[self._var_args], more_args = more_args, ()
+            arguments[self._var_args] = more_args
+            more_args = ()
         if self._var_kwargs:
-            arguments[self._var_kwargs], more_kwargs = more_kwargs, {}
+            arguments[self._var_kwargs] = more_kwargs
+            more_kwargs = {}
         fits = fits and not more_args and not more_kwargs
         return BoundCall(arguments, fits, more_args, more_kwargs)

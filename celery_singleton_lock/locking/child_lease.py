@@ -38,8 +38,11 @@ class ChildLease:
 
     def __init__(self, store: LockStore, claim: Claim, run: RunInChild, pid: int) -> None:
         self.store = store
-        self.key, self.ttl = claim.key, claim.ttl
-        self._claim, self._run, self._pid = claim, weakref.ref(run), pid
+        self.key = claim.key
+        self.ttl = claim.ttl
+        self._claim = claim
+        self._run = weakref.ref(run)
+        self._pid = pid
 
     @property
     def claim(self) -> Claim:

@@ -40,7 +40,8 @@ class InnerLease(StoreLease):
         # Without terms in its token, so that no limit or rate applies to the inner lock.
         request = request._replace(owner_token=secret_in(request.owner_token))
         super().__init__(store, request, at_least_for)
-        self._named_key, self._terms = named_key, terms
+        self._named_key = named_key
+        self._terms = terms
 
     def _ask(self, request: LockRequest) -> Acquisition:
         store = cast(KeepsWorkflows, self.store)
@@ -62,12 +63,14 @@ class InnerLease(StoreLease):
 
     def _count_start(self, request: LockRequest, answer: Acquisition) -> Acquisition:
         """Count the start of a run that has the inner lock, or else release that again."""
-        store, token = cast(KeepsWorkflows, self.store), self._terms.token(key_digest(self.key))
+        store = cast(KeepsWorkflows, self.store)
+        token = self._terms.token(key_digest(self.key))
         while answer.is_acquired:
             reason = store.admit(self._named_key, token, answer.holder.fencing_token)
             if reason is None:
                 break
-            look_in, is_paused = reason.ttl_left or 0.0, reason.state == "paused"
+            look_in = reason.ttl_left or 0.0
+            is_paused = reason.state == "paused"
             refusal = Acquisition(False, reason, look_in=look_in, is_paused=is_paused)
             self._release(reason, will_wait=request.place is not None)
             if request.place is None:
@@ -81,7 +84,9 @@ class InnerLease(StoreLease):
 
     def _release(self, reason: Holder, will_wait: bool) -> None:
         """Release the inner lock, and keep the steps behind this one from getting it meanwhile."""
-        key, token, kept_for = self.key, self.request.owner_token, 0.0
+        key = self.key
+        token = self.request.owner_token
+        kept_for = 0.0
         if reason.state == "paused":
             self._copy(reason)
         elif will_wait:

@@ -365,7 +365,8 @@ class _BoundArguments:
     ) -> None:
         self._task_name = task_name
         self._parameters = parameters
-        self._args, self._kwargs = args, kwargs
+        self._args = args
+        self._kwargs = kwargs
         self._bound = bound
 
     def counted_values(self, lock_args: LockArgs) -> CountedValues:

@@ -43,12 +43,15 @@ class Poller(Generic[Item]):
         ask: Callable[[list[Item]], None],
         meanwhile: str = "this worker misses changes to its locks",
     ) -> None:
-        self._store, self._ask, self._refusals = store, ask, Refusals(meanwhile)
+        self._store = store
+        self._ask = ask
+        self._refusals = Refusals(meanwhile)
         #: Item → its lock key, its interval, and when it is due.
         self._items: dict[Item, tuple[str, float, float]] = {}
         self._mutex = new_mutex()
         self._event = SignalSafeEvent()
-        self._is_running, self._wakes_at = False, 0.0
+        self._is_running = False
+        self._wakes_at = 0.0
 
     def add(self, item: Item, key: str, every: float) -> None:
         """Ask about ``item``, which concerns the lock ``key``, after each so many seconds."""
@@ -76,7 +79,8 @@ class Poller(Generic[Item]):
         pid = os.getpid()
         while os.getpid() == pid and self._sleep():  # a forked child may have a copy of a greenlet
             for due in self._take_due():
-                items, keys = list(due), due.values()
+                items = list(due)
+                keys = due.values()
                 try:
                     self._ask(items)
                     self._refusals.note_success(*keys)

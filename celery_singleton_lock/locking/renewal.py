@@ -256,7 +256,8 @@ class LeaseRenewer:
         down = self._unanswered
         if down is None or down.store is not store or not store.is_same_server(down.key, key):
             return
-        self._unanswered, self._is_silence_logged = None, False
+        self._unanswered = None
+        self._is_silence_logged = False
         self._refusals.note_success()
         logger.info("The lock store %s is available again; lock renewal has resumed", store)
         self._on_outage(None)

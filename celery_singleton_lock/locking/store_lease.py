@@ -94,7 +94,9 @@ class StoreLease(Lease):
         self._holder: Holder | None = None
         self._epoch = ""
         self._server = ""
-        self._look_in, self._is_timed, self._kept_since = 0.0, False, 0.0
+        self._look_in = 0.0
+        self._is_timed = False
+        self._kept_since = 0.0
         self._is_drowsy = False
         self.pid = os.getpid()
         # release() runs in the body's thread, and the renewal thread calls confirm() and restore().
@@ -212,8 +214,10 @@ class StoreLease(Lease):
             generation = generation._replace(number=answer.generation)
             self._request = self._request._replace(generation=generation)
         if not answer.is_acquired:
-            self._look_in, self._is_timed = answer.look_in, answer.is_kept or answer.is_rate_limited
-            self._place, self._kept_since = answer.place, answer.kept_since
+            self._look_in = answer.look_in
+            self._is_timed = answer.is_kept or answer.is_rate_limited
+            self._place = answer.place
+            self._kept_since = answer.kept_since
             self._state = _State.IN_LINE if answer.place else _State.REFUSED
             return answer
         self._expires_at = asked_at + self.ttl
@@ -222,6 +226,7 @@ class StoreLease(Lease):
                 f"The lock store {self._store} took longer than the lock's TTL to respond"
             )
         self.fencing_token = answer.holder.fencing_token
+        # One statement, so that nothing comes between the parts: release() may follow any signal.
         self._holder, self._epoch, self._place = answer.holder, answer.epoch, None
         if self._store.is_shared_between_processes:  # else there is no server to fail over
             self._server = self._store.server_of(self.key)
@@ -256,7 +261,8 @@ class StoreLease(Lease):
         Only a manual lock dozes, because a run has to notice that its worker stops. It stays alert
         for one wait before each doze, so a line that moves costs no further round trip.
         """
-        store, request = self._store, self._request
+        store = self._store
+        request = self._request
         has_dozed = (
             self._is_drowsy
             and not request.claimant.task_id
@@ -329,6 +335,7 @@ class StoreLease(Lease):
             )
             if epoch is None:
                 return False
+            # One statement, so that no thread or signal sees the new epoch with the old server.
             self._epoch, self._server = epoch, self._store.server_of(self.key)
             self._expires_at = asked_at + self.ttl
             return True

@@ -50,7 +50,8 @@ def written_together(connection: Any) -> Iterator[None]:
     """Send all that this block writes to a py-amqp connection in one packet. It must not wait."""
     from amqp.method_framing import frame_writer
 
-    unsent, own = bytearray(), connection.frame_writer
+    unsent = bytearray()
+    own = connection.frame_writer
     connection.frame_writer = frame_writer(connection, SimpleNamespace(write=unsent.extend))
     try:
         yield

@@ -266,7 +266,8 @@ class Waiting:
 
     def restore_request(self, request: dict[str, Any]) -> None:
         """Give the fields of ``task.request`` the values that they had before the run waited."""
-        info = request["delivery_info"] = dict(request["delivery_info"])
+        info = dict(request["delivery_info"])
+        request["delivery_info"] = info
         if self.original:
             request["eta"], info["exchange"], info["routing_key"] = self.original
         if self.is_redelivered:

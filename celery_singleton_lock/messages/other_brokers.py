@@ -35,7 +35,8 @@ def can_address_one_queue(connection: Any) -> bool:
 
 def options_for_requeueing(connection: Any, seconds: float) -> dict[str, Any]:
     """The transport options to change for requeueing. A publish may take ``seconds``."""
-    options, kind = connection.transport_options, connection.transport.driver_type
+    options = connection.transport_options
+    kind = connection.transport.driver_type
     if kind == "kafka":
         ours = {"on_delivery": _raise_if_undelivered, "message.timeout.ms": int(seconds * 1000)}
         return {"kafka_producer_config": {**(options.get("kafka_producer_config") or {}), **ours}}

@@ -204,7 +204,8 @@ def _expiration(delivery: Delivery) -> float | None:
     64d00bf sent runs through delay queues. If the message was dead-lettered from one, RabbitMQ
     has moved its expiration to the header ``x-death``.
     """
-    expiration, deaths = delivery.properties.get("expiration"), delivery.headers.get("x-death")
+    expiration = delivery.properties.get("expiration")
+    deaths = delivery.headers.get("x-death")
     if expiration is None and isinstance(deaths, list):
         originals = [death.get("original-expiration") for death in deaths if _is_own_delay(death)]
         expiration = next(iter(originals), None)
@@ -305,11 +306,13 @@ def _publish_once(
     # Keep the message id, by which copies of a message are known. If the queue gets this message
     # although it seemed to refuse it, there are two copies.
     properties["message_id"] = delivery.message_id or delivery.owner_token
-    content_type, codec = delivery.content_type, {}
+    content_type = delivery.content_type
+    codec = {}
     if isinstance(delivery.body, tuple):  # protocol 1: the body is decoded, so encode it again
         codec["serializer"] = registry.type_to_name.get(content_type, "json")
     else:
-        codec["content_type"], codec["content_encoding"] = content_type, delivery.content_encoding
+        codec["content_type"] = content_type
+        codec["content_encoding"] = delivery.content_encoding
     producer.publish(  # type: ignore[no-untyped-call]
         delivery.body,
         exchange="",

@@ -47,7 +47,8 @@ def source_queue(consumer: Any, info: Mapping[str, Any]) -> Any:
         return None
     tag = info.get("consumer_tag")
     if tag is not None:
-        tags, old = consumer_tags(task_consumer), old_consumer_tags(consumer)
+        tags = consumer_tags(task_consumer)
+        old = old_consumer_tags(consumer)
         queues = task_consumer.queues
         found = [
             candidate
@@ -103,7 +104,8 @@ def message_source(consumer: Any, queue: Any, is_amqp: bool) -> Source:
         known, queues, count, source = cache[queue.name]
         if known is queue and len(queues) == count:
             return source
-    queues, is_for_all = consumer.app.amqp.queues, is_broadcast(queue, is_amqp)
+    queues = consumer.app.amqp.queues
+    is_for_all = is_broadcast(queue, is_amqp)
     count = len(queues)
     # Without AMQP, a broadcast is not stored in queues, so a message that is sent to one queue
     # alone reaches no worker.
@@ -158,7 +160,9 @@ def _words(pattern: str, is_amqp: bool) -> tuple[str, ...]:
 
 def _overlap(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
     """Whether some routing key fits both patterns: * is any word, # any number of them."""
-    one, other = (*one, "."), (*other, ".")  # the end, because no word has a dot
+    # A dot marks the end, because no word has one.
+    one = (*one, ".")
+    other = (*other, ".")
     # How many words of each pattern the beginning of some routing key can use up.
     reached = {(0, 0)}
     for (here, word), (there, other_word) in product(enumerate(one), enumerate(other)):

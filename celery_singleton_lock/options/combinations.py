@@ -16,8 +16,10 @@ def _policies(test: Callable[[Policy], bool]) -> _Values:
     return "on_conflict", lambda value: test(Policy() if callable(value) else POLICIES[value])
 
 
-_DEBOUNCE, _RATE = ("lock_debounce", bool), ("lock_rate", bool)
-_LIMIT, _MIN_HOLD = ("lock_limit", lambda limit: limit != 1), ("lock_min_hold_from_start", bool)
+_DEBOUNCE = ("lock_debounce", bool)
+_RATE = ("lock_rate", bool)
+_LIMIT = ("lock_limit", lambda limit: limit != 1)
+_MIN_HOLD = ("lock_min_hold_from_start", bool)
 _DEDUPLICATION = "lock_scope", lambda scope: scope in DEDUPLICATING_SCOPES
 _ONE_QUEUED = "lock_scope", lambda scope: scope == "one_queued_one_running"
 _PRIORITY = "lock_order", lambda order: order == "priority"

@@ -98,9 +98,11 @@ def _parse_rate(value: Any, origin: str) -> Rate:
     found = _RATE.fullmatch(strip_quotes(text)) if isinstance(text, str) else None
     if not found or math.isnan(unit := _unit(found[3] or "s")):
         raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {short_repr(value)}")
-    starts, period = float(found[1]), float(found[2] or 1) * unit
+    starts = float(found[1])
+    period = float(found[2] or 1) * unit
     if 0 < starts < 1:  # "0.5/s" is a start every two seconds
-        starts, period = 1.0, period / starts
+        period /= starts
+        starts = 1.0
     advice = ""
     if starts == 0:
         advice = "To stop the task from starting for a while, run `celery singleton pause`"

@@ -31,7 +31,8 @@ from .policies import POLICIES, OnConflict, Policy, names_for_callables
 SCOPES = ["one_running", "one_queued_one_running", "one_in_total"]
 
 #: What a setting that is on or off can be. ``True`` and ``False`` equal 1 and 0.
-_ON, _OFF = (1, "true", "yes", "on"), (0, "false", "no", "off")
+_ON = (1, "true", "yes", "on")
+_OFF = (0, "false", "no", "off")
 
 Hooks = TypeVar("Hooks")
 
@@ -85,7 +86,8 @@ class LockOptions:
     @cached_property
     def terms(self) -> Terms:
         """The limit and rates of all calls. For a callable, it has one seat, or no rates."""
-        limit, rate = self.lock_limit, self.lock_rate
+        limit = self.lock_limit
+        rate = self.lock_rate
         seats = 1 if callable(limit) else 0 if limit == 1 else int(min(limit, UNLIMITED))
         if rate is None or callable(rate):
             return Terms(seats, None if rate is None else ())
@@ -214,7 +216,8 @@ class LockOptions:
         # Not dataclasses.replace(): it is slow, and its copy would derive these again.
         copy = object.__new__(LockOptions)
         fields = vars(self).copy()
-        fields["task_name"], fields["lock_name"] = name, lock_name
+        fields["task_name"] = name
+        fields["lock_name"] = lock_name
         for derived in "parameters", "terms", "terms_per_call":
             fields[derived] = getattr(self, derived)
         object.__setattr__(copy, "__dict__", fields)
@@ -258,7 +261,8 @@ def setting(app: Any, name: str) -> Any:
     known = cache.get(name)
     if known is None or known[0] != version:
         value = own_setting(app, name) if name in SETTINGS else app.conf.get(name)
-        known = cache[name] = version, value
+        known = version, value
+        cache[name] = known
     return known[1]
 
 

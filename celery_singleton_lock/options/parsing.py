@@ -119,7 +119,8 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
     check_attribute_names(task_class)
     reader = _Reader(task_class, app)
     signature = body_signature(task_class)
-    lock_args, lock_scope = reader.lock_args(signature), reader.one_of("lock_scope", *SCOPES)
+    lock_args = reader.lock_args(signature)
+    lock_scope = reader.one_of("lock_scope", *SCOPES)
     on_conflict = reader.on_conflict()
     if on_conflict is None and lock_scope == "one_queued_one_running":
         on_conflict = (

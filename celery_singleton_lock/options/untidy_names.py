@@ -21,7 +21,8 @@ _UNSET = "none", "null"
 
 def on_untidy_settings(app: Any) -> Iterator[str]:
     """A warning for each such setting."""
-    prefix, headers = "singleton_key_prefix", "singleton_lock_headers"
+    prefix = "singleton_key_prefix"
+    headers = "singleton_lock_headers"
     yield from _on_names(own_setting(app, prefix), f"The setting {setting_name(app, prefix)}")
     yield from _on_headers(own_setting(app, headers), f"The setting {setting_name(app, headers)}")
     if own_setting(app, "singleton_store_url"):

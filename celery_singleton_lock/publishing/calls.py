@@ -47,7 +47,9 @@ def make_call(
     ``is_canvas_step`` says that the run which has just ended publishes it, such as the next
     step of a chain. The other arguments are those of ``apply_async``.
     """
-    options, args, kwargs = task._singleton_options, args or (), kwargs or {}
+    options = task._singleton_options
+    args = args or ()
+    kwargs = kwargs or {}
     if options is None:
         return None
     pinned = read_pinned_key(headers, options.lock_name)

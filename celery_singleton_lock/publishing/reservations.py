@@ -86,7 +86,8 @@ class Call(NamedTuple):
         Raises:
             KeyDerivationError: An argument has no lock key.
         """
-        key = arguments_key = options.key("", args, kwargs)
+        key = options.key("", args, kwargs)
+        arguments_key = key
         if options.lock_headers:
             key = key_with_headers(key, options.header_values(headers))
             key = "" if options.lacks_headers(headers) else key
@@ -437,5 +438,6 @@ def _first_result(task: Any, options: LockOptions, key: str, holder: Holder) -> 
     timetable = TIMETABLE.get(task.app)  # only in a user's tests
     eager_result = timetable and timetable.shared_result(holder.task_id)
     result = cast(SingletonResult, eager_result or task.AsyncResult(holder.task_id))
-    result.is_duplicate, result.holder = True, holder
+    result.is_duplicate = True
+    result.holder = holder
     return result

@@ -86,7 +86,9 @@ class Timetable:
     is_queueing = False
 
     def __init__(self, store: MemoryStore) -> None:
-        self.store, self._now, self._numbers = store, time.time_ns() // 1000, count()
+        self.store = store
+        self._now = time.time_ns() // 1000
+        self._numbers = count()
         #: Decides which calls give way, as the store of a worker does, but by this clock.
         self._bursts = MemoryStore(lambda: self._now / 1_000_000)
         #: A heap: when a call is due, its number, its task id, and what runs it.
@@ -110,14 +112,16 @@ class Timetable:
         options = task._singleton_options
         if not options or AppLocks.of(task.app).store is not self.store:
             return None
-        task_id, is_retry = message.get("task_id") or uuid(), bool(message.get("retries"))
+        task_id = message.get("task_id") or uuid()
+        is_retry = bool(message.get("retries"))
         headers = message.get("headers")
         if not is_retry and options.lacks_headers(headers):
             return None  # a library may add the header, and later it could be another tenant's
         seconds = self._delay(task, task_id, message)
         if not (seconds or self.is_queueing):
             return None
-        number, due_at = next(self._numbers), self._now + round(seconds * 1_000_000)
+        number = next(self._numbers)
+        due_at = self._now + round(seconds * 1_000_000)
         at_once = {**message, "task_id": task_id, "countdown": None, "eta": None}
         if headers and DUE in headers:  # it has to grow older with the records in the store
             at_once["headers"] = {**headers, DUE: headers[DUE] - (due_at - self._now)}
@@ -201,7 +205,8 @@ class Timetable:
         return False
 
     def _run_unless_replaced(self, task: Any, call: DelayedCall, run: Callable[[], Any]) -> Any:
-        newer, task_id = self._bursts.newer_delayed(call), call.claimant.task_id
+        newer = self._bursts.newer_delayed(call)
+        task_id = call.claimant.task_id
         if newer is None:
             return run()
         options = task._singleton_options

@@ -146,7 +146,8 @@ class BaseRequest(ReportingRequest):
         As a rule, the key comes from the message. If ``lock_args`` is a callable, the child derives
         the key, and leaves it in shared memory. Until it has, this process tries the callable.
         """
-        key, options = self.delivery.key, self.lock_options
+        key = self.delivery.key
+        options = self.lock_options
         if options is None:
             return None
         if not key and self.worker_pid and (of_child := self.child_key(self.worker_pid)):
@@ -171,7 +172,8 @@ class BaseRequest(ReportingRequest):
 
     def free_kept_locks(self, is_retried: bool = False) -> None:
         """Free what is kept for this run, or for its retry, because that will not start."""
-        options, locks = self.lock_options, self._locks
+        options = self.lock_options
+        locks = self._locks
         if options is None or locks is None:
             return
         headers = self.delivery.headers
@@ -196,7 +198,8 @@ class BaseRequest(ReportingRequest):
         If that delivery may be parked, the lock must not be kept for it: no release would wake it,
         and the whole line would stand still. Then the call gets its own reservation back.
         """
-        options, locks = self.lock_options, self._locks
+        options = self.lock_options
+        locks = self._locks
         claim = self.lock_claim(locks) if locks else None
         if not (options and locks and claim):
             return

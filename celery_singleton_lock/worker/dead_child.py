@@ -85,11 +85,14 @@ def release_lock(request: BaseRequest, will_run_again: bool) -> None:
     ``will_run_again`` says that the run will be redelivered or retried. With ``"one_in_total"``,
     the lock is then kept for it.
     """
-    task, delivery, locks = request.task, request.delivery, AppLocks.of(request.app)
+    task = request.task
+    delivery = request.delivery
+    locks = AppLocks.of(request.app)
     claim = request.lock_claim(locks)
     if claim is None:
         return
-    key, mark = claim.key, None
+    key = claim.key
+    mark = None
     # If the child stored SUCCESS before it died, leave a success marker in Redis, so that the task
     # does not run again if its message is redelivered.
     with without_forks():  # a child that is forked during this query could inherit a locked mutex
@@ -166,7 +169,9 @@ def _announce_release(
     request: BaseRequest, locks: AppLocks, key: str, holder: Holder | None
 ) -> None:
     """Log the release, and send ``lock_released``, because the dead child cannot do so."""
-    task, options, task_id = request.task, options_of(request), task_id_str(request.id)
+    task = request.task
+    options = options_of(request)
+    task_id = task_id_str(request.id)
     logger.info(
         "Released %s, because the pool process running %s[%s] exited unexpectedly",
         key,

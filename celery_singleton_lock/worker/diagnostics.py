@@ -36,7 +36,8 @@ def describe_setup(app: Any, worker: Any = None, probe: str = "") -> dict[str, A
             both use the same lock store.
     """
     with app.connection_for_read() as connection:  # does not connect
-        broker, transport = connection.as_uri(), connection.transport.driver_type
+        broker = connection.as_uri()
+        transport = connection.transport.driver_type
     visibility = read_visibility_timeout(app.conf.broker_transport_options)
     # Not from the metadata on disk, which pip may have replaced since this process started.
     versions = {name: import_module(name.replace("-", "_")).__version__ for name in PACKAGES}

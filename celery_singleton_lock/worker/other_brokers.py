@@ -39,13 +39,15 @@ class HandBack:
     """Takes over the requeueing of singleton messages from the channel of Celery's consumer."""
 
     def __init__(self, consumer: Any) -> None:
-        self._consumer, self._channel = consumer, consumer.task_consumer.channel
+        self._consumer = consumer
+        self._channel = consumer.task_consumer.channel
         #: Delivery tag → message. kombu refers to each one until it is acknowledged.
         self._messages: WeakValueDictionary[Any, Any] = WeakValueDictionary()
         #: Queues that have refused their last message. Each try may take seconds.
         self._refusing: set[str] = set()
         qos = self._channel.qos
-        self._kombu_append, qos.append = qos.append, self._append
+        self._kombu_append = qos.append
+        qos.append = self._append
         self._kombu_reject = self._channel.basic_reject
         # Azure Service Bus and PGMQ redeliver by themselves, and count how often they do.
         if qos.restore_at_shutdown:
@@ -87,7 +89,9 @@ class HandBack:
 
     def _publish(self, message: Any) -> bool:
         """Publish a message again. If its queue does not take it, log the run and return False."""
-        body, headers, parts = message.body, message.headers, message.payload
+        body = message.body
+        headers = message.headers
+        parts = message.payload
         if isinstance(parts, dict):  # protocol 1
             parts, headers, *_ = strategy.hybrid_to_proto2(message, parts)
             body = parts

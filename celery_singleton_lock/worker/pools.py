@@ -46,7 +46,8 @@ def pool_name(pool: type | str) -> str:
     A subclass of one of Celery's pools counts as that pool.
     """
     if isinstance(pool, str):
-        paths, own_name = [pool], _ALIASES.get(pool, pool)
+        paths = [pool]
+        own_name = _ALIASES.get(pool, pool)
     else:
         paths = [base.__module__ for base in pool.__mro__]
         own_name = f"{pool.__module__}:{pool.__qualname__}"

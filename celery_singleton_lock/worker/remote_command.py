@@ -117,7 +117,8 @@ def _answer(
         return {"workflows": list(tokens), "queues": queues}
     if probe:
         return {"setup": describe_setup(state.app, state.consumer.controller, probe)}
-    parking, request = get_parking(state.consumer), find_request(task_id)
+    parking = get_parking(state.consumer)
+    request = find_request(task_id)
     if line_of:
         line = parking.parked(line_of) if parking else ()
         numbers = [(task_id_str(request_of(run).id), run.number) for run in line]
@@ -142,10 +143,12 @@ def _arrival(run: TrackedRun) -> int:
 
 def _discard(consumer: Any, key: str, up_to: int) -> dict[str, Any]:
     """End parked runs as revoked. Not by Celery's set of revoked ids, which forgets old ones."""
-    parking, give_up_at = get_parking(consumer), time.monotonic() + DISCARDS_FOR
+    parking = get_parking(consumer)
+    give_up_at = time.monotonic() + DISCARDS_FOR
     if parking is None:
         return {"parked": 0, "discarded": 0}
-    waiters, ended = [waiter for waiter in parking.parked() if covers(key, waiter.key)], 0
+    waiters = [waiter for waiter in parking.parked() if covers(key, waiter.key)]
+    ended = 0
     for waiter in waiters:
         if ended and time.monotonic() > give_up_at:
             break

@@ -32,15 +32,18 @@ from .base_request import BaseRequest
 from .store_check import is_outage
 from .waiting.overflow import has_waiting_tasks
 
-#: Seconds for which a revoke is remembered, and how many are at most. That many take about 25 MB
-#: in Redis, and 40 MB in each worker.
-REMEMBERED_FOR, MOST_REMEMBERED = 30 * 86_400, 200_000
+#: Seconds for which a revoke is remembered.
+REMEMBERED_FOR = 30 * 86_400
+#: That many take about 25 MB in Redis, and 40 MB in each worker.
+MOST_REMEMBERED = 200_000
 #: How many are remembered where no call can be in a backlog. They take about 2 MB.
 MOST_WITHOUT_BACKLOGS = 15_000
 #: How many ids are written and read in one round trip.
 AT_ONCE = 1000
-#: Seconds between two reads at least, and until the next try if the store has not answered.
-READ_INTERVAL, RETRY_AFTER = 1.0, 2.0
+#: Seconds between two reads at least.
+READ_INTERVAL = 1.0
+#: Seconds until the next try if the store has not answered.
+RETRY_AFTER = 2.0
 #: Seconds for which a worker waits for the record before it consumes.
 LONGEST_WAIT = 5.0
 #: Seconds after a revoke from which a call with that id is a new one, as in Celery. Until then it
@@ -78,7 +81,9 @@ class _Copy:
             for _ in sent:
                 self.unsent.popleft()
             for task_id, at_us in zip(found[::2], found[1::2], strict=True):
-                self.revoked_at[task_id] = self._read_until_us = int(float(at_us))
+                revoked_at_us = int(float(at_us))
+                self.revoked_at[task_id] = revoked_at_us
+                self._read_until_us = revoked_at_us
                 self.revoked_at.move_to_end(task_id)
             while len(self.revoked_at) > self._most:
                 self.revoked_at.popitem(last=False)
@@ -95,13 +100,16 @@ class RevokeRecord:
     """What one worker knows of the revokes. Only the main loop may call its public methods."""
 
     def __init__(self, consumer: Any, has_backlogs: bool) -> None:
-        self._consumer, self._locks = consumer, AppLocks.of(consumer.app)
+        self._consumer = consumer
+        self._locks = AppLocks.of(consumer.app)
         self._has_backlogs = has_backlogs
         prefix = self._locks.address.key_prefix
         self._large = _Copy(revoked_key(prefix), MOST_REMEMBERED)
         self._small = _Copy(recently_revoked_key(prefix), MOST_WITHOUT_BACKLOGS)
         self._next_read_at = 0.0
-        self._is_behind = self._is_exchanging = self._is_retry_due = False
+        self._is_behind = False
+        self._is_exchanging = False
+        self._is_retry_due = False
 
     def add(self, task_ids: Iterable[Any]) -> None:
         """Record the ids of a revoke command."""
@@ -149,7 +157,8 @@ class RevokeRecord:
 
     def _update(self, wait_for: float = 0.0) -> None:
         """Exchange ids with the store in a thread, and again later until that has worked."""
-        self._is_behind, background = True, self._locks.background
+        self._is_behind = True
+        background = self._locks.background
         was_exchanging, self._is_exchanging = self._is_exchanging, True
         if wait_for:
             background.run(self._exchange).wait(wait_for)
@@ -261,7 +270,8 @@ def _in_memory(record: Record, now_ms: int, task_ids: str, after_us: int, **args
         revoked.update((task_id, at) for at, task_id in enumerate(task_ids.split("\n"), first_us))
         newest = sorted(revoked.items(), key=lambda entry: entry[1])[-args["most"] :]
         revoked = {task_id: at for task_id, at in newest if at > (now_ms - args["lives_ms"]) * 1000}
-        record.value, record.expires_at_ms = revoked, now_ms + args["lives_ms"]
+        record.value = revoked
+        record.expires_at_ms = now_ms + args["lives_ms"]
     found = [entry for entry in revoked.items() if entry[1] > after_us][: args["count"]]
     return [part for entry in found for part in entry]
 

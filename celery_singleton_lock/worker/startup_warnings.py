@@ -98,7 +98,8 @@ def _on_untested_broker(connection: Any) -> Iterator[str]:
 
 def _on_interrupts(worker: Any, pool: Pool, tasks: Sequence[Any], names: Names) -> Iterator[str]:
     """Warn if a busy worker does not receive the call that should interrupt one of its runs."""
-    conf, queues = worker.app.conf, worker.app.amqp.queues.consume_from
+    conf = worker.app.conf
+    queues = worker.app.amqp.queues.consume_from
     tasks = [task for task in tasks if task._singleton_options.policy.interrupts]
     tasks = [task for task in tasks if _configured_queue(task) in (None, *queues)]
     if pool.name == "solo":

@@ -27,7 +27,8 @@ from .pools import has_child_processes
 logger = get_logger(__name__)
 
 #: Seconds until the next test, if the store is down, and if it is set up wrongly.
-RETRY_IF_DOWN, RETRY_IF_WRONG = 1.0, 5.0
+RETRY_IF_DOWN = 1.0
+RETRY_IF_WRONG = 5.0
 
 #: Errors with which a Redis answers while it is full, busy or incomplete.
 _PASSING = re.compile(

@@ -51,7 +51,8 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
 
     Exits with 1 if the task is not found.
     """
-    app, typed = ctx.obj.app, strip_quotes(task_id, has_end=True)
+    app = ctx.obj.app
+    typed = strip_quotes(task_id, has_end=True)
     if not typed:
         raise click.UsageError("Pass a task id or a task name")
     locks, paused, meant = _locks_named(app, task_id)

@@ -90,7 +90,9 @@ def has_lock(status: LockSnapshot, who: Holder, seconds: float, finding: str) ->
 
     ``finding`` says what became of a run that holds it.
     """
-    lock, since, left = short(status.key), span(seconds), span(who.ttl_left or 0.0)
+    lock = short(status.key)
+    since = span(seconds)
+    left = span(who.ttl_left or 0.0)
     details: tuple[str, ...] = ()
     if who.state == "held":
         head = f"The task has held {lock} for {since} on {who.worker} (pid {who.pid})"
@@ -216,7 +218,8 @@ def ended(state: str, value: Any) -> Answer:
             if because := policy.explain_ending(value):
                 why = f" because {because}"
         if why.startswith(" because it was interrupted"):  # it has run, unlike a skipped task
-            outcome, why = "The task", why.removeprefix(" because it")
+            outcome = "The task"
+            why = why.removeprefix(" because it")
         reason = re.search(r" \(([^()]*)\)$", value.message)  # "... (the policy's reason)"
         text = with_details(outcome + why, f"Reason: {reason[1]}" if reason else "", advice)
         more = {"holder": value.holder and vars(value.holder)}
@@ -233,7 +236,8 @@ def unfinished(state: str, value: Any, workers: list[str] | None, can_read_queue
     ``workers`` are those that have answered; ``None`` if none can be asked.
     """
     where = value if state == states.STARTED and isinstance(value, dict) else {}
-    worker, pid = where.get("hostname"), where.get("pid")
+    worker = where.get("hostname")
+    pid = where.get("pid")
     more = {"result": state, "worker": worker, "pid": pid}
     started = f"The task started on {worker} (pid {pid})" if worker else "The task has started"
     stored = f"Its stored state is {state}, and it holds no lock"
@@ -247,7 +251,8 @@ def unfinished(state: str, value: Any, workers: list[str] | None, can_read_queue
         return Answer("crashed", with_details(head, stored, elsewhere, doubt), more)
     cause = "It has probably crashed. Celery also leaves that state if a task raises Ignore"
     if state == states.RETRY:
-        started, cause = "The task was retried", "Its retry may have been lost in a crash"
+        started = "The task was retried"
+        cause = "Its retry may have been lost in a crash"
     head = f"{started}, but no worker that responds has it now"
     return Answer("started", with_details(head, stored, elsewhere, cause), more)
 
@@ -287,7 +292,8 @@ def in_backlog(
     message: Message, status: LockSnapshot, holders: str, read_by: list[str] | None
 ) -> Answer:
     """The answer for a run in a backlog. ``holders`` says who holds its lock, or has paused it."""
-    queue, ahead = message.queue, message.ahead or 0
+    queue = message.queue
+    ahead = message.ahead or 0
     text = with_details(
         f"The task is waiting for the lock {short(status.key)}",
         f"Waiting in the broker, in a backlog of the queue {queue}",
@@ -315,7 +321,8 @@ def not_found(is_whole_id: bool) -> Answer:
 def not_in_store(can_read_queues: bool, is_whole_id: bool) -> Answer:
     """The answer for a run that was not found, if no worker can be asked."""
     if can_read_queues:
-        searched, elsewhere = "the locks and their lines, stored results and the queues", ""
+        searched = "the locks and their lines, stored results and the queues"
+        elsewhere = ""
     else:
         searched = "the locks, the front of their lines, and stored results"
         elsewhere = (

@@ -41,7 +41,10 @@ class LineSearch:
     """
 
     def __init__(self, app: Any, run: WantedRun, in_results: Callable[[], Answer | None]) -> None:
-        self._app, self._locks, self._run, self._in_results = app, Locks(app), run, in_results
+        self._app = app
+        self._locks = Locks(app)
+        self._run = run
+        self._in_results = in_results
         self._found: Sequence[LockSnapshot] = ()
 
     def answer(self, found: Sequence[LockSnapshot]) -> Answer | None:
@@ -138,7 +141,8 @@ class LineSearch:
 
     def _workflow_lock(self, status: LockSnapshot) -> LockSnapshot | None:
         """The lock of the run's workflow, if ``status`` seems to be closed as its inner lock."""
-        name, is_held = name_and_digest(status.key)[0], status.holder and status.holder.task_id
+        name = name_and_digest(status.key)[0]
+        is_held = status.holder and status.holder.task_id
         alike = [lock for lock in self._found if name_and_digest(lock.key)[0] == name]
         found = [] if is_held else workflows_with_step(self._locks, alike, self._run.is_meant)
         named = (lock_snapshot(self._locks, lock.key) for lock, _ in found)

@@ -51,14 +51,17 @@ from .wanted import WantedRun
 #: another, and so in neither.
 RECHECK_AFTER = 0.2
 #: Characters of an id that are enough to look for it.
-SHORTEST, LENGTH_OF_UUID = 3, 36
+SHORTEST = 3
+LENGTH_OF_UUID = 36
 
 
 class Search:
     """Looks for one run."""
 
     def __init__(self, app: Any, run: WantedRun) -> None:
-        self._app, self._locks, self._run = app, Locks(app), run
+        self._app = app
+        self._locks = Locks(app)
+        self._run = run
         self._in_line = LineSearch(app, run, self.in_results)
         #: The run's messages in the broker; ``None`` until that has been read.
         self._messages: list[Message] | None = None
@@ -172,7 +175,8 @@ class Search:
 
     def in_store(self) -> Answer | None:
         """Look for the run in the lock store: it may hold a lock, or wait in line."""
-        found = self._found = all_snapshots(self._locks)
+        found = all_snapshots(self._locks)
+        self._found = found
         self._run.ids_in_store = [holder.task_id for status in found for holder in status.holders]
         by_state = {
             holder.state: (status.about(holder), holder)
@@ -193,7 +197,8 @@ class Search:
         seconds = age(who.since)  # before the workers take their time to answer
         (status,) = with_limits(self._locks, [status])
         run_states = RunStates(self._app, [status], self._run.seconds)
-        run_state, flow = run_states.of(status), status.workflow
+        run_state = run_states.of(status)
+        flow = status.workflow
         text = has_lock(status, who, seconds, run_states.describe(status))
         fetched = self._fetched() if who.state in ("reserved", "kept") else None
         if fetched:
@@ -242,7 +247,8 @@ class Search:
         """How the run has ended, by the result backend; ``None`` if that has no final state."""
         result = self._app.AsyncResult(task_id)
         try:
-            state, value = result.state, result.result
+            state = result.state
+            value = result.result
         except Exception as error:
             message = f"Could not read from the result backend: {error}"
             raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error
@@ -260,7 +266,8 @@ class Search:
         if parked := self._if_parked(message):
             return parked
         status = None if message.state == "active" else self._needed_lock(message.about)
-        text, task = lines(message.text), self._app.tasks.get(message.about.get("name"))
+        text = lines(message.text)
+        task = self._app.tasks.get(message.about.get("name"))
         policy = POLICIES.get(str(getattr(task, "on_conflict", None)))
         if message.state == "scheduled" and policy and policy.remark_on_delay:
             text = with_details(text, policy.remark_on_delay)

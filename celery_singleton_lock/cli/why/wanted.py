@@ -20,7 +20,9 @@ class WantedRun:
     """
 
     def __init__(self, app: Any, ids: Sequence[str], seconds: float) -> None:
-        self._app, self.ids, self.seconds = app, ids, seconds
+        self._app = app
+        self.ids = ids
+        self.seconds = seconds
         #: False without remote control, where it means nothing that no worker answers.
         self.can_ask = not why_no_remote_control(app)
         #: The spelling that was found. Until then, the one that is most likely the id.
@@ -74,5 +76,6 @@ class WantedRun:
             # This worker does not know who has published the last parent, so ask all (None).
             # The chain ends at the root.
             last = reply["parents"][-1]
-            task_id, workers = last if last != reply["root"] else "", None
+            task_id = last if last != reply["root"] else ""
+            workers = None
         return False

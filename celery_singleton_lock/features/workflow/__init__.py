@@ -122,7 +122,8 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
             return
         flow = new_workflow(run.options, lease.claim, run.id, {GENERATION: lease.generation})
         flow = flow._replace(fencing_token=lease.fencing_token, since_us=round(lease.since * 1e6))
-        member, its_run = Member(run.task.app, flow), weakref.ref(run)
+        member = Member(run.task.app, flow)
+        its_run = weakref.ref(run)
         lease.give_back = partial(_leave, member, its_run, weakref.proxy(lease))
         set_current([*all_members(), member])
         # Its own lease renews the lock. This reports what it has published so far.
@@ -151,7 +152,8 @@ def _leave(
     mark: Mark | None,
 ) -> bool:
     """The release of a first run, after which its steps have the lock."""
-    run, flow = its_run(), member.workflow
+    run = its_run()
+    flow = member.workflow
     is_unfinished = run and not run.is_eager and run.state in (None, states.REJECTED)
     # Celery reports a terminated greenlet without waiting for it. So the main loop may be done
     # already, and nobody would end a placeholder. Nor does a terminated task get errbacks.

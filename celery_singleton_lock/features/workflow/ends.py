@@ -42,8 +42,10 @@ logger = get_logger(__name__)
 MESSAGE_NAME = "celery_singleton_lock.steps_have_ended"
 #: Seconds for which a worker that exits waits for the store, and a child for its main process.
 LONGEST_WAIT = 5.0
-#: How many published messages one report names on its way, and the bytes that it may take then.
-_NAMED_AT_ONCE, _LARGEST = 20, 2**17
+#: How many published messages one report names on its way.
+_NAMED_AT_ONCE = 20
+#: The bytes that such a report may take.
+_LARGEST = 2**17
 _EVENTS = "renew", "end", "put_off", "leave"
 
 #: Of an app in a worker: the id of its main process, and the socket by which children reach that.
@@ -179,7 +181,8 @@ def _note_main_process(app: Any, pid: int, to_main: socket.socket) -> None:
 
 def receive_ends(app: Any, message: Any, _: Any, acknowledge: Any, *__: Any) -> None:
     """Celery's strategy for a message that another worker has left when it exited."""
-    locks, body = AppLocks.of(app), message.decode()
+    locks = AppLocks.of(app)
+    body = message.decode()
     with suppress(LookupError, TypeError):
         reports = _decoded(app, body["args"] if isinstance(body, Mapping) else body[0])
 
@@ -195,7 +198,8 @@ def receive_ends(app: Any, message: Any, _: Any, acknowledge: Any, *__: Any) -> 
 
 def _encoded(report: Report) -> list[str]:
     """A report as short JSON texts: first what it has published, and then the rest."""
-    renewal, published = partial(Report, report.workflow, "renew"), report.published
+    renewal = partial(Report, report.workflow, "renew")
+    published = report.published
     firsts = range(0, len(published), _NAMED_AT_ONCE)
     parts = [renewal(published=published[first : first + _NAMED_AT_ONCE]) for first in firsts]
     return [json.dumps(part) for part in (*parts, report._replace(published=()))]
@@ -203,12 +207,14 @@ def _encoded(report: Report) -> list[str]:
 
 def _decoded(app: Any, texts: Sequence[str | bytes]) -> list[Report]:
     """The valid reports among these texts, which may come from the broker."""
-    prefix, reports = AppLocks.of(app).address.key_prefix, []
+    prefix = AppLocks.of(app).address.key_prefix
+    reports = []
     for text in texts:
         with suppress(ArithmeticError, LookupError, TypeError, ValueError, RecursionError):
             fields = json.loads(text)[:8]  # a later release may send more
             values, event, execution, step, again_for, published, worker, mark = fields
-            flow, due = parse_workflow(values, prefix), [(n, _seconds(s)) for n, s in published]
+            flow = parse_workflow(values, prefix)
+            due = [(n, _seconds(s)) for n, s in published]
             names = execution, step, worker, *(name for name, _ in due), *(mark or ())[:1]
             if flow and event in _EVENTS and all(map(is_text, names)):
                 if mark:

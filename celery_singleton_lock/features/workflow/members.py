@@ -93,16 +93,20 @@ class Member:
     def __init__(
         self, app: Any, workflow: Workflow, step: str = "", execution: str = "", worker: str = ""
     ) -> None:
-        self.app, self.workflow, self.locks = app, workflow, AppLocks.of(app)
+        self.app = app
+        self.workflow = workflow
+        self.locks = AppLocks.of(app)
         self.published: list[tuple[str, float]] = []
-        self.is_over, self.began_outside = False, is_outside_workflow()
+        self.is_over = False
+        self.began_outside = is_outside_workflow()
         self.abort: Abort | None = None
         #: The tasks that it has sent with so long a countdown that a warning was logged.
         self.long_countdowns: set[str] = set()
         self._report = Report(workflow, "renew", execution, step, worker=worker)
         self._store = cast(KeepsWorkflows, self.locks.store)
         self._is_gone: Callable[[], bool] = lambda: False
-        self._is_in_body_process = self._is_lost = False
+        self._is_in_body_process = False
+        self._is_lost = False
         self._confirmed_at = time.monotonic()
         # Without it, the renewal thread could start a step again that has just ended.
         self._mutex = new_mutex()
@@ -130,7 +134,8 @@ class Member:
         The worker's main process renews it too, because a body may hold the GIL for long. Only the
         process of the body acts on the answers.
         """
-        self._is_gone, self._is_in_body_process = is_gone, is_in_body_process
+        self._is_gone = is_gone
+        self._is_in_body_process = is_in_body_process
         every = min(self.workflow.ttl * RENEW_AFTER, LONGEST_INTERVAL)
         if self.abort and self.workflow.generation:
             every = min(every, INTERRUPTED_WITHIN)

@@ -49,7 +49,8 @@ def _mark_as_step(
     members = [] if is_left_out else current_members()
     if not members:
         return
-    app, workflows = members[0].app, [member.workflow for member in members]
+    app = members[0].app
+    workflows = [member.workflow for member in members]
     task = app.tasks.get(sender)
     for flow in _with_same_lock(task, workflows, body, headers):
         is_own_retry = call.get("retries") and task_id_str(call["id"]) == flow.task_id
@@ -119,7 +120,8 @@ def _count(sender: str, body: Any, headers: Mapping[str, Any], **_: Any) -> None
 
 
 def _warn_of_countdown(member: Member, task_name: str, due_in: float) -> None:
-    warned, flow = member.long_countdowns, member.workflow
+    warned = member.long_countdowns
+    flow = member.workflow
     if task_name not in warned:
         warned.add(task_name)
         logger.warning(

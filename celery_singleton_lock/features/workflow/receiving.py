@@ -74,7 +74,8 @@ def step_strategy(task: Any, app: Any, consumer: Any, make: Callable[[], Any]) -
 
 def _by_header(task: Any, consumer: Any, make: Callable[[], Any]) -> Callable[..., Any]:
     """A strategy for a plain task, under which only steps get our request."""
-    for_others, own = make(), vars(task).get("Request")
+    for_others = make()
+    own = vars(task).get("Request")
     task.Request = _with_steps(symbol_by_name(task.Request))  # type: ignore[no-untyped-call]
     try:
         for_steps = outage_strategy(consumer, make)
@@ -128,14 +129,16 @@ def _unless_batched(
 
 def _watching_handler(consumer: Any, action: Callable[[], Any]) -> tuple[Any, bool]:
     """What ``action`` returns, and whether it has called or kept the way to Celery's pool."""
-    to_pool, was_called = consumer.on_task_request, False
+    to_pool = consumer.on_task_request
+    was_called = False
 
     def handle(request: Any) -> Any:
         nonlocal was_called
         was_called = True
         return to_pool(request)
 
-    consumer.on_task_request, handler = handle, weakref.ref(handle)
+    consumer.on_task_request = handle
+    handler = weakref.ref(handle)
     del handle
     try:
         result = action()

@@ -38,7 +38,10 @@ class StepRequest(SingletonRequest):
 
     #: Whether it is a step that waits here: for its eta, its lock or a slot.
     is_waiting_step = False
-    _is_inner = _is_ending = _was_requeued = _was_ended = False
+    _is_inner = False
+    _is_ending = False
+    _was_requeued = False
+    _was_ended = False
     _renewed: tuple[Member, ...] = ()
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -61,7 +64,8 @@ class StepRequest(SingletonRequest):
             return key
         keys = choose_keys(self.sent.workflows, key)
         if keys.is_inner:  # the run asks the named lock about its terms: see InnerLease
-            self._is_inner, self.terms = True, PLAIN
+            self._is_inner = True
+            self.terms = PLAIN
         return keys.taken
 
     def _is_safe_to_copy(self) -> bool:
@@ -69,7 +73,8 @@ class StepRequest(SingletonRequest):
         return bool(has_mark) or super()._is_safe_to_copy()
 
     def _new_owner_token(self) -> str:
-        options, owner_token = self.lock_options, super()._new_owner_token()
+        options = self.lock_options
+        owner_token = super()._new_owner_token()
         if self.sent:  # a step cannot start twice with one token
             owner_token = owner_token.removeprefix(FOR_DECK)
         is_first_run = options and options.is_workflow and not self._is_inner
@@ -79,7 +84,8 @@ class StepRequest(SingletonRequest):
         """The run's part in each workflow that it is a step of."""
         if self.sent is None:
             return []
-        step, worker = self.sent.step, self.hostname
+        step = self.sent.step
+        worker = self.hostname
         execution = execution_name(self._owner_token, worker, step) if has_execution else ""
         return [Member(self.app, flow, step, execution, worker) for flow in self.sent.workflows]
 
@@ -120,7 +126,8 @@ class StepRequest(SingletonRequest):
             return super().on_timeout(soft, timeout)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
-        error, is_from_child = raised_error(exc_info), bool(kwargs.get("return_ok"))
+        error = raised_error(exc_info)
+        is_from_child = bool(kwargs.get("return_ok"))
         is_of_body = is_from_child and not (exc_info.internal or isinstance(error, Reject))
         if is_of_body or isinstance(error, (Ignore, Retry)):  # its process has ended the step
             return super().on_failure(exc_info, *args, **kwargs)
@@ -165,12 +172,14 @@ class StepRequest(SingletonRequest):
         if self._is_ending or not (self.sent or OF_WORKFLOW in self._owner_token):
             yield
             return
-        locks, pid = AppLocks.of(self.app), self.worker_pid
+        locks = AppLocks.of(self.app)
+        pid = self.worker_pid
         is_dying = bool(is_killed and locks.runs_in_children and pid)
         is_dead = is_dying and is_process_gone(pid)
         members = self._members(has_execution=is_dead)  # a body that lives keeps the lock
         own = self._join_own_workflow(locks, is_killed) if self.time_start else []
-        self._is_ending = self._was_ended = True
+        self._is_ending = True
+        self._was_ended = True
         try:
             with acting_as(
                 [*members, *(member for member in own if member.workflow.fencing_token)]

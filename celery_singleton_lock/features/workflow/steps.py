@@ -107,7 +107,8 @@ class _Step:
     """One execution of a step, in all its workflows. It must not refer to Celery's request."""
 
     def __init__(self, task: Any, sent: Sent) -> None:
-        self._run, self._sent = Run(task), sent
+        self._run = Run(task)
+        self._sent = sent
         self._run.locks = AppLocks.of(task.app)
         worker = task.request.hostname or ""
         self._is_poll = task.name == CHORD_UNLOCK
@@ -135,7 +136,8 @@ class _Step:
 
     def start(self) -> None:
         """Check with the store that each of its workflows has its lock."""
-        run, members = self._run, self._members
+        run = self._run
+        members = self._members
         set_current(members)
         if not hasattr(run.task, "_singleton_options"):  # a singleton task still needs its headers
             run.clean_request()
@@ -201,7 +203,8 @@ class _Step:
 
     def _refuse(self, refusals: Mapping[Member, str]) -> NoReturn:
         """End the run without its body. Its errbacks are no steps of these workflows."""
-        run, task = self._run, self._run.task
+        run = self._run
+        task = self._run.task
         self._members = [member for member in self._members if member not in refusals]
         set_current(self._members)
         if key := run.delivery.key:  # its own lock may have been handed to it, or be kept for it

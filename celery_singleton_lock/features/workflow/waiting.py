@@ -84,7 +84,8 @@ class Waits:
 
     def poll(self) -> None:
         """Report the workflows that are due."""
-        now, fronts = time.monotonic(), dict[Backlog, int]()
+        now = time.monotonic()
+        fronts = dict[Backlog, int]()
         self._not_before = {item: at for item, at in self._not_before.items() if at > now}
         due = _drained(self._passing)
         held: dict[Backlog, set[Workflow]] = defaultdict(set)
@@ -104,7 +105,8 @@ class Waits:
             self._not_before[backlog] = now + self._every / 2
 
     def _list_moved(self) -> None:
-        moved, by_backlog = _drained(self._moved), defaultdict(list)
+        moved = _drained(self._moved)
+        by_backlog = defaultdict(list)
         for backlog, workflow in moved:
             by_backlog[backlog].append(workflow)
         try:
@@ -116,7 +118,8 @@ class Waits:
 
     def _report(self, workflows: Iterable[Workflow]) -> None:
         due = [flow for flow in set(workflows) if flow not in self._not_before]
-        store, now = cast(KeepsWorkflows, self._locks.store), time.monotonic()
+        store = cast(KeepsWorkflows, self._locks.store)
+        now = time.monotonic()
         for first in range(0, len(due), AT_ONCE):
             some = due[first : first + AT_ONCE]
             store.report_steps([Report(item, "wait") for item in some])
@@ -131,7 +134,8 @@ class Waits:
 
     def _report_listed(self, backlog: Backlog, front: int) -> None:
         """Report the workflows in the list of a backlog, unless another worker has just done so."""
-        prefix, first = self._locks.address.key_prefix, -1
+        prefix = self._locks.address.key_prefix
+        first = -1
         while True:
             removed, *page = self._run(backlog, self._lives, front=front, first=first)
             entries = (entry for entry in map(json.loads, page) if _is_for(entry, backlog))
@@ -221,7 +225,8 @@ return found
 
 def _in_memory(record: Record, now_ms: int, listed: str, first: int, **args: Any) -> list[Any]:
     """As the script, without turns: only one worker can use a store in memory."""
-    workflows = record.value = record.value or {}
+    workflows = record.value or {}
+    record.value = workflows
     record.expires_at_ms = max(record.expires_at_ms, now_ms + args["lives_ms"])
     if listed:
         workflows.update(dict.fromkeys(json.loads(listed), now_ms * 1000))

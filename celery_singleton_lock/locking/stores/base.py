@@ -361,7 +361,8 @@ class LockStore(ABC):
         Raises:
             StoreError: The store cannot store locks for us.
         """
-        first, second = secrets.token_hex(16), secrets.token_hex(16)
+        first = secrets.token_hex(16)
+        second = secrets.token_hex(16)
         claimant = Claimant("", "check", os.getpid())
         taken = self.acquire(LockRequest(key, first, 10.0, claimant))
         ahead = taken.holder.since - time.time()

@@ -68,7 +68,9 @@ class Refusals:
     def __init__(
         self, meanwhile: str, remedy: str = REMEDY, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._meanwhile, self._remedy, self._clock = meanwhile, remedy, clock
+        self._meanwhile = meanwhile
+        self._remedy = remedy
+        self._clock = clock
         self._troubles: dict[str, _Trouble] = {}
         self._mutex = new_mutex()
 
@@ -95,7 +97,8 @@ class Refusals:
 
     def _is_new(self, error: Exception, *subjects: Hashable) -> bool:
         """Note a failure, and return whether it is time to warn of it."""
-        now, is_refused = self._clock(), is_refusal(error)
+        now = self._clock()
+        is_refused = is_refusal(error)
         cause = error_cause(error)
         with self._mutex:
             trouble = self._troubles.setdefault(cause, _Trouble(now))
@@ -103,8 +106,10 @@ class Refusals:
             is_same = not trouble.failing.isdisjoint(subjects)
             others_fail = bool(trouble.failing) and pause < LASTING
             if pause > FORGOTTEN_AFTER or (trouble.has_worked and not (is_same or others_fail)):
-                trouble = self._troubles[cause] = _Trouble(now)
-            trouble.last_at, trouble.has_worked = now, False
+                trouble = _Trouble(now)
+                self._troubles[cause] = trouble
+            trouble.last_at = now
+            trouble.has_worked = False
             if len(trouble.failing) < REMEMBERED:
                 trouble.failing.update(subjects)
             # A refusal that is back within moments has to last first. Otherwise work that fails

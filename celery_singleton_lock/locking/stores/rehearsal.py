@@ -67,7 +67,8 @@ def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collectio
         StoreError: The store is down, or has refused something.
         ConfigurationError: A newer release keeps locks there.
     """
-    buckets, key = bucket_keys(prefix), probe_key(prefix)
+    buckets = bucket_keys(prefix)
+    key = probe_key(prefix)
     ours = store if isinstance(store, RunsOperations) else None
     wanted = sorted(
         {sample for name, kinds in locks for sample in _sample_keys(prefix, name, kinds)}

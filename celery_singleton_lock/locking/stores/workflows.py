@@ -212,5 +212,6 @@ def execution_name(secret: str, worker: str, step: str) -> str:
 
 def step_in(name: str) -> Step:
     """What people see of the name of a step, or of an execution."""
-    _, task_name, task_id, _, worker, *_ = *name.split("\t"), "", "", "", ""
+    fields = name.split("\t") + [""] * 4  # some names have fewer
+    _, task_name, task_id, _, worker = fields[:5]
     return Step(task_name, task_id, worker)

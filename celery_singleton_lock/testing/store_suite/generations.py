@@ -75,7 +75,8 @@ def test_of_two_with_one_number_the_later_to_arrive_is_the_newer(store, ask):
 
 def test_who_tells_no_number_is_numbered_by_arrival(store, ask):
     first = ask(0, token="a", run="a")
-    second, third = ask(0, token="b", run="b"), ask(0, token="c", run="c")
+    second = ask(0, token="b", run="b")
+    third = ask(0, token="c", run="c")
 
     assert first.is_acquired
     assert first.generation < second.generation < third.generation

@@ -431,7 +431,8 @@ def test_not_even_such_as_have_seen_as_many_pass_one_in_its_queue_without_limit(
     line = [f"w{number}" for number in range(5)]
     for letter in line:
         runs.asks(letter)
-    passes, holder = 0, "holder"
+    passes = 0
+    holder = "holder"
 
     while passes < 10 * MOST_PASSES_IN_ALL:
         runs.releases(holder)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from ...locking.stores.base import Claim, Claimant, LockRequest, Place
 
 KEY = "singleton:{7}:1:report:42"
-FIRST, SECOND = Claimant("first", "celery@here", 11), Claimant("second", "celery@there", 22)
+FIRST = Claimant("first", "celery@here", 11)
+SECOND = Claimant("second", "celery@there", 22)
 TTL = 0.6
 LONG = 60.0
 

@@ -27,7 +27,9 @@ class Process:
     _numbers = count(1)
 
     def __init__(self, store, name):
-        self._store, self._name, self._runs = store, name, []
+        self._store = store
+        self._name = name
+        self._runs = []
 
     def parks(self, letters):
         """Park these runs, in this order, behind all earlier runs of any process."""
@@ -77,7 +79,8 @@ def test_those_who_are_held_back_are_called_in_the_order_in_which_they_came(stor
     other.parks("c")
     one.parks("d")
 
-    served, holder = "", "holder"
+    served = ""
+    holder = "holder"
     while store.release(KEY, holder) and (holder := one.is_called() or other.is_called()):
         assert not take(store, "new")
         assert take(store, holder)

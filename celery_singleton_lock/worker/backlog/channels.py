@@ -46,7 +46,8 @@ class Channels:
     """
 
     def __init__(self, consumer: Any) -> None:
-        self._consumer, self._limits = consumer, BROKER_LIMITS.get(consumer)
+        self._consumer = consumer
+        self._limits = BROKER_LIMITS.get(consumer)
         self._connection = consumer.connection.connection  # py-amqp's
         channels = self._limits.channels or max(1, self._connection.channel_max - OTHER_CHANNELS)
         self.most: int = channels * self._limits.consumers_per_channel
@@ -64,7 +65,8 @@ class Channels:
         self, queue: str, window: int, arguments: dict[str, Any], receive: Callable[[Any], None]
     ) -> None:
         """Have ``receive`` get messages, of which ``window`` may be unacknowledged."""
-        new = self._consumers[queue] = _Consumer(self._channel_with_room(), next(self._tags))
+        new = _Consumer(self._channel_with_room(), next(self._tags))
+        self._consumers[queue] = new
         self._channels[new.channel] += 1
         self._idle.discard(new.channel)
         set_quota(new.channel, window)

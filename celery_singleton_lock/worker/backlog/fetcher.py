@@ -27,20 +27,27 @@ NEXT_FETCH_AFTER = 0.002
 #: How often, and for how many seconds, a worker puts off its first fetch when it begins to consume
 #: a queue. The calls that the last worker has left in that queue come first. One longer delay could
 #: pass while the main loop stands still, and reads nothing.
-PUT_OFF_TIMES, PUT_OFF_FOR = 5, 0.05
+PUT_OFF_TIMES = 5
+PUT_OFF_FOR = 0.05
 #: How many calls a worker fetches from one backlog for each of its slots. All wait equally long, so
 #: each worker's share of the runs is its share of the slots.
 FETCHED_PER_SLOT = 4
-#: If they wait here for less than so many seconds, it fetches a batch of up to so many for each
-#: slot. All workers see the same wait, so their shares stay as they are.
-SHORT_WAIT, MOST_PER_SLOT = 2.0, 32
-#: About how many it has from all backlogs together at most, and how many bytes of their bodies.
-MOST_FETCHED, MOST_FETCHED_BYTES = 10_000, 8_000_000
+#: If they wait here for less than so many seconds, it fetches a batch. All workers see the same
+#: wait, so their shares stay as they are.
+SHORT_WAIT = 2.0
+#: How many calls a batch has at most for each slot.
+MOST_PER_SLOT = 32
+#: About how many calls a worker has at most from all backlogs together.
+MOST_FETCHED = 10_000
+#: The same for the bytes of their bodies.
+MOST_FETCHED_BYTES = 8_000_000
 #: Seconds between two looks for turns that are over.
 POLL_INTERVAL = 0.25
-#: For how many looks a turn lasts while a slot is free, which another lock might use, and while
-#: none is. Not by the clock, because a call cannot start while a body blocks the main loop.
-SHORT_TURN, LONG_TURN = 8, 120
+#: For how many looks a turn lasts while a slot is free, which another lock might use. Not by the
+#: clock, because a call cannot start while a body blocks the main loop.
+SHORT_TURN = 8
+#: The same while no slot is free.
+LONG_TURN = 120
 
 
 @dataclass
@@ -76,7 +83,10 @@ class Fetcher:
         backlogs: Callable[[], Collection[Backlog]],
         give_back: Callable[[Backlog], None],
     ) -> None:
-        self._consumer, self._jobs, self._most, self._backlogs = consumer, jobs, most, backlogs
+        self._consumer = consumer
+        self._jobs = jobs
+        self._most = most
+        self._backlogs = backlogs
         self._give_back = give_back
         self.sizes: dict[Backlog, int] = {}
         self._due: set[Backlog] = set()
@@ -85,7 +95,8 @@ class Fetcher:
         self._large: dict[Backlog, float] = {}
         #: The backlogs that wait for a turn, in order.
         self._waiting: OrderedDict[Backlog, None] = OrderedDict()
-        self._delays_left, self._is_looking = 0, False
+        self._delays_left = 0
+        self._is_looking = False
         #: Lock name → its limit, for the tasks with ``acks_late``.
         self._late_limits = _late_limits(consumer.app) if most > 0 else {}
 
@@ -134,7 +145,8 @@ class Fetcher:
             self._delays_left -= 1
             self._jobs.later(PUT_OFF_FOR, self._fetch)
             return
-        backlogs, due, self._due = self._backlogs(), self._due, set()
+        backlogs = self._backlogs()
+        due, self._due = self._due, set()
         is_consumed = self._consumer.task_consumer.consuming_from
         give_up_at = time.monotonic() + BLOCKS_FOR
 
@@ -174,7 +186,8 @@ class Fetcher:
             if not self._begin_turn(backlog, window, count):
                 return False
         # Room comes when a run starts. Fetch at once then, to be done before its lock is released.
-        on_room, on_call = partial(self.fetch_soon, backlog, 0), partial(self._note_call, backlog)
+        on_room = partial(self.fetch_soon, backlog, 0)
+        on_call = partial(self._note_call, backlog)
         try:
             if self._jobs.broker.fetch(backlog, window, on_room, on_call):
                 self.fetch_soon(backlog)

@@ -43,7 +43,8 @@ class BrokerJobs:
     """
 
     def __init__(self, consumer: Any, in_loop: Callable[[Callable[[], None]], None]) -> None:
-        self._consumer, self._in_loop = consumer, in_loop
+        self._consumer = consumer
+        self._in_loop = in_loop
         self.broker = open_broker(consumer.app, consumer.connection)
         self.refusals = Refusals(
             "calls in a long line for a lock may be delayed or start out of order"

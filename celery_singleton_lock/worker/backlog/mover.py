@@ -26,12 +26,15 @@ logger = get_logger(__name__)
 #: Where a call goes: to its backlog, to the end of its queue, or there slowly.
 Way = Literal["backlog", "queue", "round"]
 
-#: Seconds between two looks at the broker's backlogs, and how many backlogs add one more second.
-POLL_INTERVAL, POLLED_PER_SECOND = 2.0, 200
+#: Seconds between two looks at the broker's backlogs.
+POLL_INTERVAL = 2.0
+#: So many backlogs add one more second to that.
+POLLED_PER_SECOND = 200
 #: Seconds between two looks at most, if the broker refuses them.
 LONGEST_BACKOFF = 300.0
 #: How many calls go round their queue per second, and in one step. More would keep a core busy.
-ROUND_PER_SECOND, ROUND_AT_ONCE = 100, 20
+ROUND_PER_SECOND = 100
+ROUND_AT_ONCE = 20
 #: Likewise for their bytes. A large call then stays for about a second, and can get its lock.
 ROUND_BYTES_PER_SECOND = 10_000_000
 
@@ -60,7 +63,8 @@ class Mover:
         most_fetched: int,
         give_back: Callable[[Backlog], None],
     ) -> None:
-        self._consumer, self._most_fetched = consumer, most_fetched
+        self._consumer = consumer
+        self._most_fetched = most_fetched
         self.jobs = BrokerJobs(consumer, in_loop)
         self.broker = self.jobs.broker
         self.backlogs: set[Backlog] = set()
@@ -78,7 +82,8 @@ class Mover:
         #: Before when no backlog may be created.
         self._none_new_before = 0.0
         self._warned = _WARNED_QUEUES.get(consumer)
-        self._is_moving = self._is_sweeping = False
+        self._is_moving = False
+        self._is_sweeping = False
         self._look_every = POLL_INTERVAL
         self.fetcher = Fetcher(consumer, self.jobs, most_fetched, self._fetchable, give_back)
         self.has_backlogs = most_fetched > 0 and self.broker.has_backlogs
@@ -174,7 +179,8 @@ class Mover:
             self._not_before[way] = time.monotonic() + seconds
         del self._leaving[way][: len(calls)]
         move = self.broker.add if way == "backlog" else self.broker.send_back
-        then, else_ = partial(self._after_move, way, calls), partial(self._take_back, way, calls)
+        then = partial(self._after_move, way, calls)
+        else_ = partial(self._take_back, way, calls)
         self.jobs.run(partial(move, calls), then, else_)
 
     def _after_move(self, way: Way, calls: Sequence[Call], _: object = None) -> None:
@@ -192,7 +198,8 @@ class Mover:
     def _take_back(self, way: Way, calls: Sequence[Call], error: Exception) -> None:
         """Have Celery receive the calls again that the broker has refused, or would refuse."""
         new = {call.backlog for call in calls} - self._fetchable()
-        calls, self._leaving[way] = [*calls, *self._leaving[way]], []
+        calls = [*calls, *self._leaving[way]]
+        self._leaving[way] = []
         if new and isinstance(error, BacklogRefusedError):  # the other backlogs stay in use
             new |= self._unmade
             self._leaving[way] = [call for call in calls if call.backlog not in new]
@@ -200,7 +207,8 @@ class Mover:
             self.backlogs -= new
             self._listed -= new
             self._unmade.clear()
-            self._none_new_before, self._refusal = time.monotonic() + UNTRIED_FOR, str(error)
+            self._refusal = str(error)
+            self._none_new_before = time.monotonic() + UNTRIED_FOR
             self._warn_once(calls[0].backlog.queue)
         else:
             self._note_refusal("backlog" if way == "backlog" else "queue", error)
@@ -289,7 +297,8 @@ class Mover:
     def hurry(self) -> None:
         """Move all calls that are about to leave, also those that were to go slowly."""
         self._leaving["queue"] += self._leaving["round"]
-        self._leaving["round"], self._is_moving = [], False
+        self._leaving["round"] = []
+        self._is_moving = False
         self._move_next()
 
     # --- which backlogs there are ---
@@ -299,7 +308,8 @@ class Mover:
 
         def then(found: dict[Backlog, bool]) -> None:
             if self._look_every > POLL_INTERVAL:  # the last look has failed
-                self._look_every, self._not_before["backlog"] = POLL_INTERVAL, 0.0
+                self._look_every = POLL_INTERVAL
+                self._not_before["backlog"] = 0.0
             self._fetch_from(found)
             self.jobs.later(POLL_INTERVAL + len(found) / POLLED_PER_SECOND, self._poll)
 

@@ -72,7 +72,8 @@ def backlog_queue_name(backlog: Backlog) -> str:
 
 def _in_backlog(call: Call) -> tuple[Delivery, dict[str, Any]]:
     """The message that stands for a call in its backlog, and its new headers."""
-    delivery, headers = call.delivery(backlog_queue_name(call.backlog)), call.new_headers
+    delivery = call.delivery(backlog_queue_name(call.backlog))
+    headers = call.new_headers
     headers[PRIORITY] = delivery.properties.get("priority")
     return delivery._replace(properties={**delivery.properties, "priority": 0}), headers
 
@@ -126,7 +127,8 @@ class RabbitMQ(Broker):
         #: The backlogs that were in use at the last look, in case both lists are lost.
         self._in_use: set[Backlog] = set()
         self._own: Any = None
-        self._used_at = self._published_at = 0.0
+        self._used_at = 0.0
+        self._published_at = 0.0
         self._channels: dict[str, Any] = {}
         #: When each backlog was declared and listed by this process.
         self._listed_at: dict[Backlog, float] = {}
@@ -172,7 +174,10 @@ class RabbitMQ(Broker):
                 self._channels["take"].basic_get(backlog_queue_name(backlog))
         except Exception as error:  # noqa: BLE001 -- the connection has to close anyway
             logger.debug("Could not wait for RabbitMQ to process acknowledgements: %r", error)
-        own, self._own, self._channels, self._listed_at = self._own, None, {}, {}
+        own = self._own
+        self._own = None
+        self._channels = {}
+        self._listed_at = {}
         if own is not None:
             try:
                 own.release()
@@ -193,7 +198,8 @@ class RabbitMQ(Broker):
     # --- the list of backlogs ---
 
     def _declare_list(self, queue: str) -> str:
-        name, seconds = f"{queue}{BACKLOG}s", RETURNS_AFTER + 2 * LISTED_FOR
+        name = f"{queue}{BACKLOG}s"
+        seconds = RETURNS_AFTER + 2 * LISTED_FOR
         # Readers take turns, so each sees the whole list. Classic, because a quorum queue would
         # count each reading as a failed delivery.
         arguments = {"x-queue-type": "classic", "x-single-active-consumer": True}
@@ -205,7 +211,8 @@ class RabbitMQ(Broker):
         """Read a list of backlogs, and delete all but the newest entry of each."""
         if not any(self._status(name)):
             return []
-        channel, entries = self._channel("list"), list[Any]()
+        channel = self._channel("list")
+        entries = list[Any]()
         channel.basic_consume(name, callback=entries.append)
         give_up_at = time.monotonic() + LONGEST_PUBLISH
         # Wait until this is the reader whose turn it is, and has been sent all entries.
@@ -251,9 +258,11 @@ class RabbitMQ(Broker):
         for queue in queues:  # RabbitMQ logs an error for each look at a list that does not exist
             with suppress(NotFound, PreconditionFailed):  # its node is down, or the vhost is full
                 lists[queue] = self._declare_list(queue)
-        listed, (listed_before, ages, read_at) = self._listed(lists), self._last_read
+        listed = self._listed(lists)
+        listed_before, ages, read_at = self._last_read
         if listed != listed_before or time.monotonic() > read_at + LISTED_FOR:  # spare the store
-            ages, read_at = self._record.exchange() or {}, time.monotonic()
+            ages = self._record.exchange() or {}
+            read_at = time.monotonic()
         recorded = {backlog for backlog in ages if ages[backlog] < IN_USE_FOR}
         known = {b for b in listed | recorded | self._in_use if b.queue in queues}
         found = {b: status for b in known if (status := self._find(backlog_queue_name(b)))}
@@ -331,7 +340,8 @@ class RabbitMQ(Broker):
         self._publish([(call.delivery(call.backlog.queue), call.new_headers) for call in calls])
 
     def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
-        name, surplus = backlog_queue_name(backlog), list[int]()
+        name = backlog_queue_name(backlog)
+        surplus = list[int]()
         # RabbitMQ cannot be asked for so many bytes, so this guesses how many calls that is.
         if not (count := min(count, self._step.get(backlog, 1), self._status(name)[0])):
             return []
@@ -344,7 +354,8 @@ class RabbitMQ(Broker):
 
     def _get(self, name: str, count: int) -> Iterator[Any]:
         """Receive up to so many messages of a queue, one at a time."""
-        channel, received = self._channel("take"), deque[Any]()
+        channel = self._channel("take")
+        received = deque[Any]()
         channel.basic_qos(0, count, False)
         tag = channel.basic_consume(name, callback=received.append)
         for _ in range(count):
@@ -413,7 +424,8 @@ class RabbitMQ(Broker):
     def _consumer_arguments(self, queue: str) -> dict[str, Any]:
         """Those that give the calls from a backlog the consumer timeout of their own queue."""
         declared = queue_named(self._consumer.task_consumer, queue)
-        kind, timeout = self._inherited[queue].get("x-queue-type"), declared_ack_timeout(declared)
+        kind = self._inherited[queue].get("x-queue-type")
+        timeout = declared_ack_timeout(declared)
         is_classic_by_default = BROKER_LIMITS.get(self._consumer).is_classic_by_default
         is_classic = kind == "classic" if kind else is_classic_by_default  # those refuse it
         return {TIMEOUT_ARGUMENT: timeout} if timeout and not is_classic else {}
@@ -426,7 +438,8 @@ class RabbitMQ(Broker):
             message.requeue()
             return
         on_call(body_size(message))
-        message.delivery_info["routing_key"], message.accept = backlog.queue, task_consumer.accept
+        message.delivery_info["routing_key"] = backlog.queue
+        message.accept = task_consumer.accept
         note_queue(message, queue_named(task_consumer, backlog.queue))
         setattr(message, FETCHED_FROM, backlog)
         task_consumer.on_message(_with_priority(message))

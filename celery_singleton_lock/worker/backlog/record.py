@@ -30,7 +30,8 @@ class BacklogRecord:
     """The backlogs of one app in one vhost."""
 
     def __init__(self, app: Any, vhost: str) -> None:
-        self._app, self._vhost = app, quote(vhost, safe="")
+        self._app = app
+        self._vhost = quote(vhost, safe="")
         self._not_before = 0.0
 
     def exchange(
@@ -96,13 +97,15 @@ return found
 
 
 def _in_memory(record: Record, now_ms: int, names: str, gone: str, **args: int) -> list[Any]:
-    oldest_ms, known = now_ms - args["lives_ms"], (record.value or {}).items()
-    entered = record.value = {
-        n: at for n, at in known if at > oldest_ms and n not in gone.splitlines()
-    }
+    oldest_ms = now_ms - args["lives_ms"]
+    known = (record.value or {}).items()
+    gone_names = gone.splitlines()
+    entered = {name: at for name, at in known if at > oldest_ms and name not in gone_names}
+    record.value = entered
     for name in names.splitlines():
         if args["most"] < 0 or len(entered) < args["most"] or name in entered:
-            entered[name], record.expires_at_ms = now_ms, now_ms + args["lives_ms"]
+            entered[name] = now_ms
+            record.expires_at_ms = now_ms + args["lives_ms"]
     return [part for name, at in entered.items() for part in (name, now_ms - at)]
 
 

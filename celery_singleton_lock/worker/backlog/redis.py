@@ -73,8 +73,10 @@ TAG = "backlog:"
 #: calls. So Redis renews no more than about this many per second, however short the timeout is.
 RENEWED_PER_SECOND = 2000
 #: How many calls go from a queue to their backlogs in one step, while another worker reads that
-#: queue too. They can all overtake a call that it has popped. Otherwise each step is a bit larger.
-SHORTEST_SWEEP, SWEEP_GROWS_BY = 20, 2
+#: queue too. They can all overtake a call that it has popped.
+SHORTEST_SWEEP = 20
+#: Otherwise, each step has so many calls more than the last.
+SWEEP_GROWS_BY = 2
 
 _KEYS = f"""local unacked, index, held_back, order, backlogs = unpack(KEYS)
 local MOST_BYTES = {BYTES_AT_ONCE}
@@ -262,21 +264,24 @@ class Redis(Broker):
     """The backlogs in a Redis that is the broker."""
 
     has_backlogs = True
-    most_backlogs, most_fetching = 5000, 1_000_000
-    is_sorted = fetches_batches = True
+    most_backlogs = 5000
+    most_fetching = 1_000_000
+    is_sorted = True
+    fetches_batches = True
     hands_back_as_it_came = False
     sent_at_once = MOVED_AT_ONCE
     needs_thread = False
 
     def __init__(self, app: Any, connection: Any) -> None:
         super().__init__(app, connection)
-        channel = self._channel = connection.default_channel
-        self._client, prefix = redis_client(channel), channel.global_keyprefix
-        self._unacked, self._index = (
-            prefix + channel.unacked_key,
-            prefix + channel.unacked_index_key,
-        )
-        self._order, self._backlogs = f"{self._index}:backlog-order", f"{self._index}:backlogs"
+        channel = connection.default_channel
+        self._channel = channel
+        self._client = redis_client(channel)
+        prefix = channel.global_keyprefix
+        self._unacked = prefix + channel.unacked_key
+        self._index = prefix + channel.unacked_index_key
+        self._order = f"{self._index}:backlog-order"
+        self._backlogs = f"{self._index}:backlogs"
         self._keys = [
             self._unacked,
             self._index,
@@ -329,7 +334,8 @@ class Redis(Broker):
 
     def search(self, texts: Sequence[str]) -> Iterator[tuple[str, bytes]]:
         """The tags and entries of the unacknowledged messages that contain one of these texts."""
-        cursor, count = b"", 10
+        cursor = b""
+        count = 10
         while cursor != b"0":
             cursor, count, found = self._run(_SEARCH, (cursor or 0, count, *texts))
             yield from ((tag.decode(), entry) for tag, entry in found)
@@ -371,7 +377,9 @@ class Redis(Broker):
 
     def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
         # The script counts bytes too, but of messages that may be compressed.
-        entries, has_more, count = list[bytes](), True, min(count, self._step.get(backlog, count))
+        count = min(count, self._step.get(backlog, count))
+        entries: list[bytes] = []
+        has_more = True
         while has_more and not entries:
             entries, has_more = self._run(_TAKE, (tag_prefix(backlog), count, time.time(), 0))
         calls = (self._as_call(entry, backlog) for entry in entries)
@@ -404,7 +412,8 @@ class Redis(Broker):
 
     def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, bool]:
         # A backlog is listed until a fetch finds it empty, so there is no need to count.
-        fields, give_up_at = self._fields(), time.monotonic() + seconds
+        fields = self._fields()
+        give_up_at = time.monotonic() + seconds
         backlogs = [backlog for backlog in _listed(fields) if backlog.queue in queues]
         due_before = time.time() - self._channel.visibility_timeout / 3
         for prefix in map(tag_prefix, backlogs):
@@ -437,8 +446,11 @@ class Redis(Broker):
 
     def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
         # Several times as fast as to receive each message, which takes three round trips.
-        name, channel = self._target_list(last), self._channel
-        accept, found, size = last.message.accept, [], 0
+        name = self._target_list(last)
+        channel = self._channel
+        accept = last.message.accept
+        found = []
+        size = 0
         try:
             for text in self._run(_PEEK, [self._sweep_size], name):
                 message = channel.Message(loads(text), channel=channel, accept=accept)
@@ -474,7 +486,8 @@ class Redis(Broker):
         self, backlog: Backlog, window: int, on_room: Callable[[], None], on_call: OnCall
     ) -> bool:
         own = self._windows.setdefault(backlog, _Window(on_room))
-        fetched, own.size = own.messages, window
+        fetched = own.messages
+        own.size = window
         if not own.has_room:
             return False
         # If this worker dies, the calls come again as soon as those that it has received itself.
@@ -482,7 +495,8 @@ class Redis(Broker):
         count = min(window - len(fetched), MOVED_AT_ONCE)
         args = tag_prefix(backlog), count, time.time(), int(is_held_back)
         entries, has_more = self._run(_TAKE, args)
-        task_consumer, qos = self._consumer.task_consumer, self._consumer.qos
+        task_consumer = self._consumer.task_consumer
+        qos = self._consumer.qos
 
         def on_end(was_raised: bool, message: Any) -> None:
             if was_raised:
@@ -525,8 +539,10 @@ class Redis(Broker):
         finish_fetch(self._channel)  # afterwards, kombu would put it at the end of its queue
 
     def stop_consuming(self) -> None:
-        task_consumer, late = self._consumer.task_consumer, list[Any]()
-        receive, task_consumer.on_message = task_consumer.on_message, late.append
+        task_consumer = self._consumer.task_consumer
+        late = list[Any]()
+        receive = task_consumer.on_message
+        task_consumer.on_message = late.append
         try:
             self.finish_receiving()
         finally:

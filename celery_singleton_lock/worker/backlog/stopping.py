@@ -18,7 +18,8 @@ logger = get_logger(__name__)
 
 #: A worker that stops puts backlogs of up to so many calls in all back into their queue, if they
 #: have no more than about so many bytes. The next worker could not keep more in their order.
-RETURNED_AT_STOP, BYTES_RETURNED_AT_STOP = 1000, 5_000_000
+RETURNED_AT_STOP = 1000
+BYTES_RETURNED_AT_STOP = 5_000_000
 #: Seconds that it waits for the broker.
 STOPS_WITHIN = 2.0
 
@@ -31,7 +32,8 @@ def hand_back_all(mover: Mover, parked: Callable[[], list[Call]], command: str) 
         parked: Takes the parked calls out of their lines, and returns them in order.
         command: How the user would run ``celery singleton requeue``.
     """
-    broker, empty = mover.broker, list[str]()
+    broker = mover.broker
+    empty = list[str]()
     mover.jobs.stop_within(STOPS_WITHIN)
     broker.stop_consuming()
     mover.hurry()
@@ -65,7 +67,9 @@ def leave_queue(mover: Mover, queue: str, calls: Sequence[Call]) -> None:
 
 def _hand_back(mover: Mover, calls: Sequence[Call], empty: Collection[str]) -> None:
     """Return calls to the broker, and leave work in those of their queues that are ``empty``."""
-    broker, sent, handed_back = mover.broker, list[Call](), list[Call]()
+    broker = mover.broker
+    sent = list[Call]()
+    handed_back = list[Call]()
     for call in calls:
         # A new message has the call's place, and is in its queue. But it takes longer to send, and
         # goes to the end of that queue.

@@ -110,7 +110,8 @@ def body_size(message: Any) -> int:
 
 def first_step(calls: Iterable[Call], most: int = MOVED_AT_ONCE) -> list[Call]:
     """As many of the first calls as can be moved in one step."""
-    step, size = list[Call](), 0
+    step = list[Call]()
+    size = 0
     for call in islice(calls, most):
         step.append(call)
         if (size := size + body_size(call.message)) >= BYTES_AT_ONCE:
@@ -136,7 +137,8 @@ class Broker:
 
     has_backlogs = False
     #: How many backlogs there may be, and from how many a worker can fetch at a time.
-    most_backlogs = most_fetching = 0
+    most_backlogs = 0
+    most_fetching = 0
     #: Whether a backlog is in the order of its calls' places, and not in that of their arrival.
     is_sorted = False
     #: Whether each :meth:`fetch` can have another window.
@@ -149,7 +151,8 @@ class Broker:
     needs_thread = True
 
     def __init__(self, app: Any, connection: Any) -> None:
-        self._app, self._connection = app, connection
+        self._app = app
+        self._connection = connection
         #: Backlog → how many calls like the last ones that were taken from it make a step.
         self._step: dict[Backlog, int] = {}
 
@@ -195,7 +198,8 @@ class Broker:
         self, backlog: Backlog, calls: Iterable[Call], put_back: Callable[[Call], None]
     ) -> list[Call]:
         """Keep the first of the calls that were taken, if they are far larger than expected."""
-        kept, size = list[Call](), 0
+        kept = list[Call]()
+        size = 0
         for call in calls:
             if size > 4 * BYTES_AT_ONCE:
                 put_back(call)

@@ -24,8 +24,10 @@ from ...state import StateKey
 
 logger = get_logger(__name__)
 
-#: Seconds; RabbitMQ's default ``consumer_timeout``, and the shortest that a worker believes.
-DEFAULT, SHORTEST = 1800.0, 1.0
+#: RabbitMQ's default ``consumer_timeout``, in seconds.
+DEFAULT = 1800.0
+#: The shortest one that a worker believes.
+SHORTEST = 1.0
 #: The argument with which a queue, or since RabbitMQ 4.3 a consumer, has a timeout of its own.
 TIMEOUT_ARGUMENT = "x-consumer-timeout"
 #: Is in the name of each queue that is a backlog. If somebody deletes one just as this worker
@@ -109,7 +111,8 @@ def _learning(consumer: Any, loop: Callable[..., Any]) -> Callable[..., Any]:
 
 def _learn(consumer: Any, error: str) -> bool:
     """Keep to the limit that this error is about. False if it is about something else."""
-    limits, conf = BROKER_LIMITS.get(consumer), consumer.app.conf
+    limits = BROKER_LIMITS.get(consumer)
+    conf = consumer.app.conf
     if _TIMED_OUT.search(error):
         named = _MILLISECONDS.search(error)
         _note_timeout(consumer, int(named[1]) / 1000 if named else _longest_unacked(consumer))
@@ -124,7 +127,8 @@ def _learn(consumer: Any, error: str) -> bool:
         # that is not enough, the next error makes it wider.
         most = min(int(found[1]), conf.get("worker_eta_task_limit") or int(found[1]))
         prefetched = consumer.initial_prefetch_count
-        most = conf.worker_eta_task_limit = prefetched + max(4, (most - prefetched) * 4 // 5)
+        most = prefetched + max(4, (most - prefetched) * 4 // 5)
+        conf.worker_eta_task_limit = most
         _log("limit for unacknowledged messages", f"runs with worker_eta_task_limit = {most}")
     elif f"invalid arg '{TIMEOUT_ARGUMENT}'" in error:
         limits.is_classic_by_default = True  # since 4.3, such queues have no timeout anyway
@@ -154,7 +158,8 @@ def note_cancel(consumer: Any, queue_name: str) -> bool:
 
 def _longest_unacked(consumer: Any) -> float:
     """Seconds since the oldest unacknowledged message came, which is the first to time out."""
-    arrivals, now = BROKER_LIMITS.get(consumer).arrivals, time.monotonic()
+    arrivals = BROKER_LIMITS.get(consumer).arrivals
+    now = time.monotonic()
     ages = (
         now - came_at for message, came_at in list(arrivals.items()) if not message.acknowledged
     )

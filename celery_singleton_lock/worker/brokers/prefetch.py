@@ -71,7 +71,8 @@ class PrefetchRotation:
     """
 
     def __init__(self, consumer: Any, is_busy: Callable[[], bool] = bool) -> None:
-        self._consumer, self._is_busy = consumer, is_busy
+        self._consumer = consumer
+        self._is_busy = is_busy
         #: Consumer tag → its messages that are here, by delivery tag. Some may be acknowledged.
         self._messages: dict[str, dict[Any, Any]] = {}
         #: Consumer tag → its quota.
@@ -136,7 +137,8 @@ class PrefetchRotation:
         if tag in self._wide:  # the flood is over
             self._renew(tag)
             return
-        quota, messages = self._quotas.setdefault(tag, self._quota), self._messages[tag]
+        quota = self._quotas.setdefault(tag, self._quota)
+        messages = self._messages[tag]
         # By delivery tag, because a run that is redelivered locally is received twice.
         messages[request.message.delivery_tag] = request.message
         if len(messages) >= quota:
@@ -153,7 +155,8 @@ class PrefetchRotation:
 
         Otherwise a flood has only what parked runs leave of the quota, which may be one message.
         """
-        tag, self._passed = message.delivery_info["consumer_tag"], self._passed + 1
+        tag = message.delivery_info["consumer_tag"]
+        self._passed = self._passed + 1
         if body_size(message) * FLOOD_QUOTA > 4 * BYTES_AT_ONCE:  # so many would fill the memory
             self._passed = 0
             if tag in self._wide:

@@ -32,7 +32,8 @@ from .prefetch import pool_size
 
 #: Seconds between two looks at empty lists. The pause starts short and doubles, because one message
 #: often leads to the next, as in a chain.
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.005, 0.04
+SHORTEST_PAUSE = 0.005
+LONGEST_PAUSE = 0.04
 #: Seconds for which kombu reads in its own way after Redis has refused the script.
 UNTRIED_FOR = 60.0
 
@@ -104,7 +105,8 @@ class AtomicPop:
         """Wrap the steps in which the channel reads a message, for as long as it is open."""
         if any(row.harm == UNRECORDED for row in missing("redis")):
             return  # the worker has warned of that when it started
-        client, qos = self._channel.client, self._channel.qos
+        client = self._channel.client
+        qos = self._channel.qos
         wrap_fetches(self._channel, self._start, self._read)
         client.parse_response = partial(self._parse, client.parse_response)
         qos.append = partial(self._append, qos.append)

@@ -46,12 +46,14 @@ from ..base_request import BaseRequest
 #: Seconds after which an entry that was not renewed counts as that of a dead worker. By then, the
 #: worker's locks have expired too, as a rule.
 RETURNS_AFTER = 30.0
-#: Seconds between two looks at which messages have come and gone here, and the number of looks
-#: after which this worker renews all its entries.
-POLL_INTERVAL, RENEW_ALL_EVERY = 1.0, 10
-#: How many messages one command names at most, and how many are restored in one go, which blocks
-#: the main loop.
-NAMED_AT_ONCE, RESTORED_AT_ONCE = 1000, 100
+#: Seconds between two looks at which messages have come and gone here.
+POLL_INTERVAL = 1.0
+#: The number of looks after which this worker renews all its entries.
+RENEW_ALL_EVERY = 10
+#: How many messages one command names at most.
+NAMED_AT_ONCE = 1000
+#: How many are restored in one go, which blocks the main loop.
+RESTORED_AT_ONCE = 100
 #: Seconds until the list expires if no worker uses it any more.
 LIST_LIVES = 86400
 
@@ -107,12 +109,15 @@ class EarlyRestore:
         #: Delivery tags that the next look has to enter in the list, and to remove from it.
         self._new: set[str] = set()
         self._gone: set[str] = set()
-        #: The first guards these three. The second keeps the writes to the list in order.
-        self._mutex, self._writing = new_mutex(), new_mutex()
+        #: Guards these three.
+        self._mutex = new_mutex()
+        #: Keeps the writes to the list in order.
+        self._writing = new_mutex()
         #: The messages of lost connections that are yet to be restored, each with when it was lost.
         self._dropped: list[tuple[Any, float]] = []
         self._renewed_at = time.monotonic()
-        self._is_over, self._end = False, SignalSafeEvent()
+        self._is_over = False
+        self._end = SignalSafeEvent()
         self._refusals = Refusals(
             "calls waiting in a worker may be delivered twice, and if the worker crashes, they "
             "may not be redelivered until the visibility_timeout has passed"
@@ -136,7 +141,8 @@ class EarlyRestore:
     def connect(self) -> None:
         """Use the connection that the consumer has now."""
         self._channel = self._consumer.task_consumer.channel
-        self._client, self._list = redis_client(self._channel), waiting_set_key(self._channel)
+        self._client = redis_client(self._channel)
+        self._list = waiting_set_key(self._channel)
         if self._dropped:
             self._consumer.call_soon(self._restore_dropped)
 
@@ -153,7 +159,9 @@ class EarlyRestore:
             ]
             self._dropped += [(message, time.time()) for message in ours]
         with self._mutex:
-            self._channel, self._waiting, self._new = None, {}, set()
+            self._channel = None
+            self._waiting = {}
+            self._new = set()
 
     def note_received(self, request: BaseRequest, is_listed: bool = False) -> None:
         """Have the next look enter a message that has just come. It may have an entry already."""
@@ -179,7 +187,8 @@ class EarlyRestore:
 
     def _run(self) -> None:
         """The thread's loop: keep this worker's entries in the broker up to date, until closed."""
-        looks, is_last = 0, False
+        looks = 0
+        is_last = False
         while not is_last:
             is_last = self._is_over
             try:
@@ -220,7 +229,8 @@ class EarlyRestore:
             with self._mutex:
                 new = set(self._waiting) if renews_all else self._new
                 gone = self._gone.difference(self._waiting)
-                self._new, self._gone = set(), set()
+                self._new = set()
+                self._gone = set()
             try:
                 return self._update(new, gone) if new or gone or renews_all else None
             except Exception:
@@ -254,7 +264,8 @@ class EarlyRestore:
                 for tag in lapsed:
                     pipe.zrem(self._list, tag)  # 0 if another worker was quicker
                     pipe.zscore(channel.global_keyprefix + channel.unacked_index_key, tag)
-                answers, now = pipe.execute(), time.time()
+                answers = pipe.execute()
+                now = time.time()
             for tag, is_ours, delivered_at in zip(lapsed, answers[::2], answers[1::2], strict=True):
                 # A message that was delivered a moment ago is with a living worker, which has not
                 # yet taken over the entry. That time is by its clock, which may be ahead of ours.
@@ -297,7 +308,8 @@ class EarlyRestore:
         Kombu would do so only after the last body has ended, which can take long. Runs that have
         gone to the pool may still start, so their messages stay listed until the pool has stopped.
         """
-        self.is_stopping, channel = True, self._channel
+        self.is_stopping = True
+        channel = self._channel
         left = [
             request for request in self._requests() if has_pool_stopped or not request.is_in_pool
         ]

@@ -176,7 +176,8 @@ class SQS(Broker):
         allowed = qos.can_consume_max_estimate
 
         def estimate() -> int:
-            free, most = pool_size(self._consumer) - len(state.reserved_requests), allowed()
+            free = pool_size(self._consumer) - len(state.reserved_requests)
+            most = allowed()
             return free if most is None else min(free, most)  # kombu asks for one at least
 
         qos.can_consume_max_estimate = estimate
@@ -188,7 +189,8 @@ class SQS(Broker):
             logger.warning(line)
 
     def on_message(self, message: Any) -> Call | None:
-        info, queue = message.delivery_info, self._source_queue(message)
+        info = message.delivery_info
+        queue = self._source_queue(message)
         if queue is None or noted_fields(message):  # the worker has redelivered it itself
             return None
         count = (info["sqs_message"].get("Attributes") or {}).get("ApproximateReceiveCount")
@@ -200,7 +202,8 @@ class SQS(Broker):
         is_redelivered = info.setdefault("redelivered", int(count or 1) > 1)
         # The delivery tag would not do as an id, because each delivery has another one.
         message.properties.setdefault("message_id", info["sqs_message"]["MessageId"])
-        timeout, max_receives = attributes = self._queue_attributes(queue.name)
+        attributes = self._queue_attributes(queue.name)
+        timeout, max_receives = attributes
         note_queue(
             message,
             queue,
@@ -208,7 +211,8 @@ class SQS(Broker):
             visibility_timeout=timeout,
             properties=_next_properties(message, queue.name),
         )
-        group, now = str(message.properties.get("MessageGroupId")), time.monotonic()
+        group = str(message.properties.get("MessageGroupId"))
+        now = time.monotonic()
         blocks_group = _is_fifo(queue.name) and not group.startswith(OWN_GROUP)
         is_near_limit = bool(is_redelivered and max_receives)
         times = now, now + timeout, now + timeout / 3
@@ -221,7 +225,8 @@ class SQS(Broker):
 
     def _source_queue(self, message: Any) -> Any:
         """The queue that a message came from. Its routing key may name another one, or none."""
-        url, queues = message.delivery_info.get("sqs_queue"), self._consumer.task_consumer.queues
+        url = message.delivery_info.get("sqs_queue")
+        queues = self._consumer.task_consumer.queues
         return next(
             (q for q in queues if url and sqs_queue_url(self._channel, q.name) == url), None
         )
@@ -278,7 +283,8 @@ class SQS(Broker):
 
     def _to_extend(self) -> dict[str, list[_InFlight]]:
         """Queue → the messages whose runs still wait or run here. Forgets those that have left."""
-        found, now = defaultdict(list), time.monotonic()
+        found = defaultdict(list)
+        now = time.monotonic()
         for key, entry in self._in_flight.copy().items():
             request = entry.request
             if entry.message.acknowledged:
@@ -293,7 +299,8 @@ class SQS(Broker):
 
     def _extend(self, queue: str, entries: list[_InFlight]) -> None:
         """Keep SQS from delivering up to ten messages of a queue again, for one more timeout."""
-        timeout, now = entries[0].attributes.visibility_timeout, time.monotonic()
+        timeout = entries[0].attributes.visibility_timeout
+        now = time.monotonic()
         seconds = max(timeout, len(self._in_flight) // MESSAGES_PER_SECOND)
         lasts = {}
         for entry in entries:
@@ -346,7 +353,8 @@ class SQS(Broker):
         only after a whole visibility timeout.
         """
         seconds = int(self._channel.wait_time_seconds) + POLL_MARGIN
-        handles, at_limit = defaultdict(list), []
+        handles = defaultdict(list)
+        at_limit = []
         for call in calls:
             if self._queue_attributes(call.backlog.queue).max_receives == 1:
                 at_limit.append(call)
@@ -375,7 +383,8 @@ def check_queues(app: Any, queues: Collection[str], seconds: float) -> tuple[lis
         with app.connection_for_read() as connection:
             if not SQS.fits(connection):
                 return [], []
-            options, once = connection.transport_options, {"total_max_attempts": 1}
+            options = connection.transport_options
+            once = {"total_max_attempts": 1}
             hurry = {"connect_timeout": seconds, "read_timeout": seconds, "retries": once}
             options["client-config"] = {**options.get("client-config", {}), **hurry}
             broker = SQS(app, connection.ensure_connection(max_retries=0))
@@ -406,7 +415,8 @@ def _next_properties(message: Any, queue: str) -> dict[str, Any]:
 
 def _as_sent(attribute: Mapping[str, Any]) -> dict[str, Any]:
     """A received message attribute, as boto3 takes it. kombu's event loop leaves bytes encoded."""
-    kind, value = attribute["DataType"], attribute.get("BinaryValue")
+    kind = attribute["DataType"]
+    value = attribute.get("BinaryValue")
     if value is None:
         return {"DataType": kind, "StringValue": attribute["StringValue"]}
     value = base64.b64decode(value) if isinstance(value, str) else value

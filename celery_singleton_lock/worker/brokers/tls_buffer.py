@@ -18,7 +18,8 @@ class TlsBuffer:
     """
 
     def __init__(self, consumer: Any) -> None:
-        self._connection, self._ticks = consumer.connection, set()
+        self._connection = consumer.connection
+        self._ticks = set()
         sock = getattr(self._connection.connection, "sock", None)
         self._pending: Any = getattr(sock, "pending", None)  # only TLS has it
         if self._pending and consumer.hub:

@@ -14,7 +14,8 @@ REFUSED_IN_A_ROW = 8
 #: Seconds for which reports are collected then. One per run would take half of a worker's time.
 REPORTED_TOGETHER_AFTER = 0.25
 #: If more runs than this come in that time, only a sample is reported until the flood ends.
-FLOOD, SAMPLE = 100, 10
+FLOOD = 100
+SAMPLE = 10
 #: For how many runs reports are put off at most. A worker reads so many in a few seconds.
 MOST_UNREPORTED = 10_000
 #: Stands for all locks.
@@ -36,7 +37,8 @@ class Contention:
         self.refusals = 0
         self._unreported: list[str] = []
         #: How many runs were parked since reports were last due, and in the interval before.
-        self._came = self._came_before = 0
+        self._came = 0
+        self._came_before = 0
 
     def has(self, key: str, now: float) -> bool:
         """Whether this lock counts as contended."""
@@ -61,7 +63,8 @@ class Contention:
             self._tidy(now)
             until, count = self._starts.get((key, rate), (0.0, 0))
             if until <= now:
-                until, count = now + min(rate.period, CONTENDED_FOR), 0
+                until = now + min(rate.period, CONTENDED_FOR)
+                count = 0
             self._starts[key, rate] = until, count + 1
             if count + 1 >= rate.starts:
                 self._until[key] = max(until, self._until.get(key, 0.0))
@@ -97,10 +100,13 @@ class Contention:
         """
         # One slow interval does not end a flood: with so many runs in memory, a garbage collection
         # alone can take that long.
-        is_flood, first = max(self._came, self._came_before) > FLOOD, 0
+        is_flood = max(self._came, self._came_before) > FLOOD
+        first = 0
         if is_flood and len(self._unreported) < MOST_UNREPORTED and self.has_all(now):
             self.add(_ALL, now)
             first = -SAMPLE
-        keys, self._unreported = self._unreported[first:], self._unreported[:first]
-        self._came, self._came_before = 0, self._came if self._unreported else 0
+        keys = self._unreported[first:]
+        self._unreported = self._unreported[:first]
+        self._came_before = self._came if self._unreported else 0
+        self._came = 0
         return keys, bool(self._unreported)

@@ -85,5 +85,6 @@ class Dozes:
 
     def half_over(self, keys: Iterable[str]) -> list[str]:
         """Those of these locks whose doze is half over. Renewed together, they share one trip."""
-        now, dozes = self._clock(), ((key, self._dozes.get(key)) for key in keys)
+        now = self._clock()
+        dozes = ((key, self._dozes.get(key)) for key in keys)
         return [key for key, found in dozes if found and found[0] - found[1].seconds / 2 <= now]

@@ -23,7 +23,9 @@ BUSY_FOR = 0.25
 POLL_INTERVAL = 0.05
 #: A lock has a flood if more than so many of its runs are among the last ones that were parked
 #: while the worker did not read on.
-FLOOD_AFTER, FLOOD_AMONG = 16, 1000
+FLOOD_AFTER = 16
+#: How many of the last ones count for that.
+FLOOD_AMONG = 1000
 
 
 class Intake:
@@ -40,7 +42,8 @@ class Intake:
 
     def read_on(self) -> int:
         """Count no parked run any more. Returns by how much to raise the prefetch count."""
-        count, self.counted = len(self.counted), set()
+        count = len(self.counted)
+        self.counted = set()
         return count
 
     def remove(self, run: TrackedRun, goes_to_pool: bool) -> int:

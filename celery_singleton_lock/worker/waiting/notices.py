@@ -48,7 +48,9 @@ def warn_of_priority(app: Any, task_name: str, message: Any) -> None:
 
 def log_wait(request: BaseRequest, key: str) -> None:
     """Log that a run waits in line. Only the first time, also send ``lock_refused``."""
-    task, task_id, waiting = request.task, task_id_str(request.id), request.waiting
+    task = request.task
+    task_id = task_id_str(request.id)
+    waiting = request.waiting
     is_first_time = not waiting.logged.startswith("wait")
     # A call from a backlog began to wait long ago, and will soon log that it has its lock.
     level = logging.INFO if is_first_time and not fetched_from(request.message) else logging.DEBUG

@@ -35,7 +35,7 @@ from ..base_request import BaseRequest
 from ..brokers.base import Backlog, Call, fetched_from
 from .lines import WorkerLines
 from .requests import request_of
-from .runs import MOST_BYTES, MOST_BYTES_IN_LINE, State, TrackedRun, in_order
+from .runs import MOST_BYTES, MOST_BYTES_IN_LINE, State, TrackedRun, TrackedRuns, in_order
 
 logger = get_logger(__name__)
 
@@ -106,7 +106,8 @@ class Overflow:
         if backlog is None:
             return None, "queue"
         waiting = Waiting.from_headers(message.headers)
-        is_new, is_redelivered = not waiting.place, message.delivery_info.get("redelivered")
+        is_new = not waiting.place
+        is_redelivered = message.delivery_info.get("redelivered")
         if message.headers.get("retries") and waiting.since is None:
             return None, "queue"  # the lock may be kept for it
         if is_new and is_redelivered and not self._is_from_the_end(message, backlog):
@@ -140,7 +141,8 @@ class Overflow:
         if last is None or backlog not in self._mover.backlogs:
             return False
         run = self._decide(lambda lines: lines.runs.last(backlog.key, backlog.urgency))
-        front, end = _published(request_of(run).message) if run else 0.0, _published(last)
+        front = _published(request_of(run).message) if run else 0.0
+        end = _published(last)
         return 0 < front < end and _published(message) > (front + end) / 2
 
     def _message_backlog(self, message: Any) -> Backlog | None:
@@ -186,7 +188,8 @@ class Overflow:
         self, lines: WorkerLines, backlog: Backlog, is_new: bool, added: int = 0
     ) -> Way | None:
         """Where the last run of a line has to go, with ``added`` more runs; ``None`` to stay."""
-        mover, is_full = self._mover, lines.runs.parked + added > self.most
+        mover = self._mover
+        is_full = lines.runs.parked + added > self.most
         is_late = not (is_new or mover.broker.is_sorted) and backlog in mover.backlogs
         longest = LONGEST_LINE_TO_KEEP_ORDER if is_late else LONGEST_LINE
         line = lines.runs.lines[backlog.key]
@@ -223,18 +226,19 @@ class Overflow:
         self, lines: WorkerLines, added: TrackedRun, is_new: bool
     ) -> tuple[TrackedRun | None, Way | None]:
         """The run that has to leave, if any. It is taken out if there is a way for it."""
-        runs, key = lines.runs, added.key
-        is_full, self._has_overflown = runs.parked > self.most, False
-        keys = [key] if is_full else []  # then the very last run leaves, whatever its priority
-        if is_full and key not in runs.long_lines:  # a line keeps its first run
-            keys[:0] = islice(runs.long_lines, 10)
-        # If the last run is from the backlog, all others are ahead of that, and have to stay.
-        lasts = *(line[-1] for line in map(runs.line, keys) if line), runs.last(key, added.urgency)
-        last = next((run for run in lasts if run and not run.is_fetched), None)
-        if last and _may_leave(last) and (way := self._way_out(lines, _backlog(last), is_new)):
+        is_full = lines.runs.parked > self.most
+        self._has_overflown = False
+        last = _first_to_leave(lines.runs, added, is_full)
+        if last is None:
+            return None, None
+        way = self._way_out(lines, _backlog(last), is_new) if _may_leave(last) else None
+        if way:
             self._has_overflown = is_full
-            return lines.take([last])[0], way
-        return last if is_full else None, None
+            lines.take([last])
+            return last, way
+        if is_full:
+            return last, None
+        return None, None
 
     def _shed(self, key: str) -> None:
         """Move runs until the others fit, if a run of this lock has used up the memory."""
@@ -327,7 +331,8 @@ class Overflow:
         if not self._mover.has_backlogs:
             # Such a line may have thousands of runs. They leave one by one, and the worker can
             # neither start them nor receive others meanwhile. So it keeps the first ones.
-            kept, room = self._consumer.initial_prefetch_count, LONGEST_LINE - self._mover.leaving
+            kept = self._consumer.initial_prefetch_count
+            room = LONGEST_LINE - self._mover.leaving
             runs = runs[kept : kept + max(0, room)]
         self._mover.move(self._take(runs), "queue")
 
@@ -408,6 +413,19 @@ def can_move(request: BaseRequest) -> bool:
 
 def _published(message: Any) -> float:
     return publish_time(read_message_id(message.properties))
+
+
+def _first_to_leave(runs: TrackedRuns, added: TrackedRun, is_full: bool) -> TrackedRun | None:
+    """The run that leaves if one has to, now that ``added`` is parked."""
+    candidates: list[TrackedRun] = []
+    if is_full:  # the very last run of a line, whatever its priority
+        if added.key not in runs.long_lines:  # a line keeps its first run, so try others first
+            candidates += [runs.line(key)[-1] for key in islice(runs.long_lines, 10)]
+        candidates += runs.line(added.key)[-1:]
+    if last_of_its_priority := runs.last(added.key, added.urgency):
+        candidates.append(last_of_its_priority)
+    # If the last run is from the backlog, all others are ahead of that, and have to stay.
+    return next((run for run in candidates if not run.is_fetched), None)
 
 
 def _may_leave(run: TrackedRun) -> bool:

@@ -68,7 +68,8 @@ class WaitReporter:
         worker: str = "",
         is_solo: bool = False,
     ) -> None:
-        self._store, self._background = locks.store, locks.background
+        self._store = locks.store
+        self._background = locks.background
         self._locks = locks
         self._process_name = process_name
         self._waiting = waiting
@@ -157,8 +158,9 @@ class WaitReporter:
 
     def close(self) -> None:
         """Report to the store that no run waits here any more, and end the listeners."""
+        self._is_over = True
         # From now on, each lock's report is: no first runs, none on its way, 0 in all.
-        self._is_over, self._waiting = True, lambda _: ((), False, 0)
+        self._waiting = lambda _: ((), False, 0)
         self.report(*self._keys())
 
     def _keys(self, box: str | None = None) -> list[str]:
@@ -318,7 +320,8 @@ class WaitReporter:
 
     def _report_or_doze_on(self, keys: Sequence[str]) -> None:
         """In a thread: have the store repeat dozes, and report the runs where it does not."""
-        asked_at, unreported = time.monotonic(), set(keys)
+        asked_at = time.monotonic()
+        unreported = set(keys)
         dozes = {key: doze for key in keys if (doze := self.dozes.of(key))}
         failure = None
         try:

@@ -47,7 +47,8 @@ class StallCheck:
     def __init__(
         self, locks: AppLocks, look_again: Callable[[BaseRequest], object], dozes: Dozes
     ) -> None:
-        self._locks, self._dozes = locks, dozes
+        self._locks = locks
+        self._dozes = dozes
         self._look_again = look_again
         self._due = time.monotonic() + LONG_WAIT
         self._is_checking = False

@@ -78,7 +78,8 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
     A strategy receives the messages of one task, and sends their runs to the pool. It uses the
     handlers that the consumer has when the strategy is made.
     """
-    to_pool, to_pool_when_due = consumer.on_task_request, consumer.apply_eta_task
+    to_pool = consumer.on_task_request
+    to_pool_when_due = consumer.apply_eta_task
 
     def handle(request: BaseRequest) -> None:
         parking = get_parking(consumer)
@@ -94,11 +95,13 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
                 parking.note_passing(request)
         consumer.apply_eta_task(request)
 
-    consumer.on_task_request, consumer.apply_eta_task = handle, apply_eta_task
+    consumer.on_task_request = handle
+    consumer.apply_eta_task = apply_eta_task
     try:
         strategy = outage_strategy(consumer, make_strategy)
     finally:
-        consumer.on_task_request, consumer.apply_eta_task = to_pool, to_pool_when_due
+        consumer.on_task_request = to_pool
+        consumer.apply_eta_task = to_pool_when_due
 
     def receive(message: Any, body: Any, ack: Any, reject: Any, *args: Any, **kwargs: Any) -> Any:
         parking = get_parking(consumer)
@@ -109,7 +112,8 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
                 record.on_fetch()
             if getattr(consumer.pool, "is_green", False):
                 # Before 5.7, Celery would wait for the next message, which only this ack can bring.
-                ack, reject = message.ack_log_error, message.reject_log_error
+                ack = message.ack_log_error
+                reject = message.reject_log_error
         return strategy(message, body, ack, reject, *args, **kwargs)
 
     return receive

@@ -54,13 +54,16 @@ class WaitTimers:
         reporter: WaitReporter,
         on_due: Callable[[BaseRequest, TrackedRun], None],
     ) -> None:
-        self._consumer, self._reporter, self._on_due = consumer, reporter, on_due
+        self._consumer = consumer
+        self._reporter = reporter
+        self._on_due = on_due
         self._is_amqp = consumer.connection.transport.driver_type == "amqp"
         self._stays: dict[TrackedRun, _Stay] = {}
 
     def start(self, run: TrackedRun, found_pause: bool) -> None:
         """Begin the wait of a run."""
-        longest, patience = self.longest_stay(request_of(run)), self._patience(request_of(run))
+        longest = self.longest_stay(request_of(run))
+        patience = self._patience(request_of(run))
         if found_pause:  # by then, the store has answered whether the lock is still paused
             patience = max(patience, 2 * HEARTBEAT_INTERVAL)
         before = self._reporter.out_of_reach_for(run.key)
@@ -106,7 +109,8 @@ class WaitTimers:
         """
         if run not in self._stays:
             return False
-        stay, now = self._stays[run], time.monotonic()
+        stay = self._stays[run]
+        now = time.monotonic()
         if is_renewed:
             stay.until = now + self.longest_stay(request_of(run))
         if (left := min(self._patience_left(run), stay.until - now)) > 0:

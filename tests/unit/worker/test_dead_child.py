@@ -4,7 +4,8 @@ from unittest.mock import Mock
 import pytest
 from billiard.exceptions import WorkerLostError
 
-from celery_singleton_lock.worker.dead_child import DeadChildrenStep, will_run_again_after
+from celery_singleton_lock.worker.dead_child import DeadChildrenStep
+from celery_singleton_lock.worker.reporting import will_run_again_after
 
 
 def test_the_pool_is_checked_for_dead_children_twice_a_second():

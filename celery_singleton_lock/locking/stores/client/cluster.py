@@ -132,7 +132,9 @@ class ClusterRoute(Route):
         """
         slot = key_slot(key.encode())
         give_up_at = 0.0  # set at the first refusal, which may end a long BLPOP
-        address, is_moving, tries = self._slot_address(slot), False, 0
+        address = self._slot_address(slot)
+        is_moving = False
+        tries = 0
         while True:
             try:
                 return ask(self._node(address), is_moving)
@@ -146,12 +148,14 @@ class ClusterRoute(Route):
                 if not is_redirect or tries > SENT_ON:
                     time.sleep(TRY_EVERY)  # the slot is on its way: each node has only some keys
                 if is_redirect:
-                    address, is_moving = _redirect_address(error, address), kind == "ASK"
+                    address = _redirect_address(error, address)
+                    is_moving = kind == "ASK"
                     if not is_moving:
                         self._moved[slot] = address
                 else:
                     self._is_old = True
-                    address, is_moving = self._slot_address(slot), False
+                    address = self._slot_address(slot)
+                    is_moving = False
             except (RedisError, OSError, NotConnectedError, NotConfirmedError):
                 self._mark_stale(address)  # so that the next try finds the node that has taken over
                 raise
@@ -167,7 +171,8 @@ class ClusterRoute(Route):
 
     def _mark_stale(self, address: Address) -> None:
         """After the node at ``address`` has failed, have the next command read a new slot table."""
-        self._is_old, self._moved = True, {}
+        self._is_old = True
+        self._moved = {}
         others = tuple(known for known in self._known if known != address)
         self._known = (*others, address)  # ask it last: if it is cut off, its table is old
 
@@ -202,7 +207,8 @@ class ClusterRoute(Route):
                 for first, last, *nodes in ranges
             ]
             self._table = [(first, last, nodes[0]) for first, last, nodes in found]
-            self._is_old, self._moved = False, {}
+            self._is_old = False
+            self._moved = {}
             all_nodes = (node for _, _, nodes in found for node in nodes)
             self._known = tuple(dict.fromkeys((asked, *all_nodes, *self._seeds)))
             return

@@ -72,7 +72,8 @@ class _GuardedProvider(CredentialProvider):
     """
 
     def __init__(self, name: str, create: Callable[[], Any]) -> None:
-        self._name, self._create = name, create
+        self._name = name
+        self._create = create
         self._provider: Any = None
 
     def get_credentials(self) -> Any:

@@ -74,7 +74,8 @@ class Endpoint:
         check_tls(kwargs, is_tls)
         connection_class(**kwargs)  # raises for a misspelt option now, not at the first lock
         self.longest_command: float = (kwargs["socket_timeout"] or COMMAND_TIMEOUT) / 2
-        self.can_fail_over, self.is_cluster = bool(address.kind), address.kind == CLUSTER
+        self.can_fail_over = bool(address.kind)
+        self.is_cluster = address.kind == CLUSTER
         confirmed_by = address.confirmed_by
         self.confirmed_by = int(self.can_fail_over) if confirmed_by is None else confirmed_by
         self.sentinels: PrimaryBySentinel | None = None
@@ -91,11 +92,12 @@ class Endpoint:
         if address.kind == CLUSTER:
             return ClusterRoute(address.hosts, new_connection, confirmed_by)
         if address.kind == SENTINEL:
-            to_primary = self.sentinels = PrimaryBySentinel(
+            to_primary = PrimaryBySentinel(
                 [_to_sentinel(address.sentinel_kwargs, *host) for host in address.hosts],
                 address.master_name,
                 new_connection,
             )
+            self.sentinels = to_primary
             return Connections(
                 to_primary, confirmed_by=confirmed_by, on_unconfirmed=to_primary.doubt
             )

@@ -81,7 +81,8 @@ class FreeList:
                 self._entries.pop()[0].disconnect()
 
     def _start_closer(self) -> None:
-        closer = self._closer = SignalSafeEvent()
+        closer = SignalSafeEvent()
+        self._closer = closer
         with suppress(RuntimeError):  # Python is exiting, or may have no more threads
             threading.Thread(
                 target=self._close_unused, args=(closer,), name="singleton-idle", daemon=True

@@ -55,7 +55,8 @@ def advice_on_refusal(error: BaseException, scripts: Iterable[Script]) -> str:
 
     ``scripts`` are all that were sent. :func:`.resp.answer_or_error` notes which one has failed.
     """
-    text, question = str(error), getattr(error, "question", b"").decode()
+    text = str(error)
+    question = getattr(error, "question", b"").decode()
     if "undeclared key" in text:
         return (
             ". The lock scripts use keys that they cannot declare in advance. Start Dragonfly "

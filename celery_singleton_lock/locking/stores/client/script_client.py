@@ -36,7 +36,8 @@ class ScriptClient:
     """
 
     def __init__(self, endpoint: Endpoint) -> None:
-        self.endpoint, self._route = endpoint, endpoint.route
+        self.endpoint = endpoint
+        self._route = endpoint.route
         #: A script's digest and the names of the values → what :meth:`_prepare` returns for them.
         self._prepared: dict[tuple[str, ...], tuple[Script, int, Arrange, bool]] = {}
 
@@ -48,7 +49,8 @@ class ScriptClient:
         shape = (script.sha, *named)
         prepared = self._prepared.get(shape)
         if prepared is None:
-            prepared = self._prepared[shape] = self._prepare(script, *named)
+            prepared = self._prepare(script, *named)
+            self._prepared[shape] = prepared
         script, key_count, arrange, is_confirmed = prepared
         return ScriptCall(script, key_count, arrange(key, named), is_confirmed)
 
@@ -63,7 +65,8 @@ class ScriptClient:
 
     def run_many(self, calls: Sequence[ScriptCall]) -> list[Any]:
         """The answers to these script calls, in their order. One round trip to each server."""
-        by_server, found = defaultdict(list), dict[int, Any]()
+        by_server = defaultdict(list)
+        found = dict[int, Any]()
         for index, call in enumerate(calls):
             by_server[self._route.server_of(str(call.values[0]))].append(index)
         errors: list[StoreError] = []

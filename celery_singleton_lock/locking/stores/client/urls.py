@@ -32,7 +32,8 @@ from ..base import ALL_REPLICAS, WrongSpellingError
 
 #: Schemes that mean the same.
 _ALIASES = {"valkey": "redis", "valkeys": "rediss"}
-SENTINEL, CLUSTER = "+sentinel", "+cluster"
+SENTINEL = "+sentinel"
+CLUSTER = "+cluster"
 SENTINEL_PORT = 26379
 
 

@@ -74,8 +74,10 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows, KnowsCalls):
         self._start_empty(epoch="1")
 
     def _start_empty(self, epoch: str) -> None:
-        clock, self._epoch = self._clock, epoch
-        self._entries, self._history = Entries(clock), History()
+        clock = self._clock
+        self._epoch = epoch
+        self._entries = Entries(clock)
+        self._history = History()
         self._admission = Admission(clock, self._entries)
         self._lines = StoredLines(clock, self._admission)
         #: Key of an operation → the data of its feature.
@@ -118,7 +120,8 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows, KnowsCalls):
     ) -> bool:
         with self._mutex:
             self._lines.leave(key, owner_token)
-            held, now = self._entries.of_owner(key, owner_token), self._clock()
+            held = self._entries.of_owner(key, owner_token)
+            now = self._clock()
             has_seen_copy = (
                 held is not None and held.has_seen_copy and held.owner_token == owner_token
             )
@@ -149,7 +152,8 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows, KnowsCalls):
         self, key: str, owner_token: str, ttl: float, holder: Holder, epoch: str, server: str = ""
     ) -> str | None:
         with self._mutex:
-            entries, limit = self._entries, seats_in(owner_token)
+            entries = self._entries
+            limit = seats_in(owner_token)
             if of_steps := entries.held_by(key, f"{owner_token}+"):  # a step of it was quicker
                 of_steps.owner_token = owner_token
             held = entries.of_owner(key, owner_token)
@@ -272,7 +276,8 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows, KnowsCalls):
 
     def seats(self, keys: Sequence[str]) -> list[list[Seat]]:
         with self._mutex:
-            now, entries = self._clock(), tuple(map(self._entries.of, keys))
+            now = self._clock()
+            entries = tuple(map(self._entries.of, keys))
         return [
             [Seat(entry.shown_at(now), entry.limit or 1) for entry in found] for found in entries
         ]
@@ -349,9 +354,11 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows, KnowsCalls):
     def run_operation(self, operation: Operation, key: str, **args: str | int) -> Any:
         with self._mutex:
             self._sweep()
-            now_ms, record = round(self._clock() * 1000), self._records.get(key)
+            now_ms = round(self._clock() * 1000)
+            record = self._records.get(key)
             if record is None or record.expires_at_ms <= now_ms:
-                record = self._records[key] = Record()
+                record = Record()
+                self._records[key] = record
             return operation.in_memory(record, now_ms, **args)
 
     def grow_older(self, seconds: float) -> None:

@@ -79,7 +79,8 @@ class Acquirer:
 
         A generation that is 0 or in the future becomes now.
         """
-        generation, now_us = request.generation, int(self._clock() * 1_000_000)
+        generation = request.generation
+        now_us = int(self._clock() * 1_000_000)
         if generation and not 0 < generation.number <= now_us:
             generation = generation._replace(number=now_us)
         return request._replace(place=self._lines.own_place(request), generation=generation)
@@ -139,7 +140,9 @@ class Acquirer:
 
         A task id has one seat at most, so that two copies of a message never run side by side (R5).
         """
-        key, task_id, limit = request.key, request.claimant.task_id, seats_in(request.owner_token)
+        key = request.key
+        task_id = request.claimant.task_id
+        limit = seats_in(request.owner_token)
         own = self._entries.of_owner(key, request.owner_token)
         of_task = self._entries.find_seat(key, task_id)
         if own and own.heir and limit and not self._admission.has_room(key, limit, runs=0):
@@ -159,7 +162,9 @@ class Acquirer:
 
     def _entry_in_the_way(self, request: LockRequest) -> Entry | None:
         """Serve the runs that are earlier in line, and return an entry that keeps this run out."""
-        key, place, limit = request.key, request.place, seats_in(request.owner_token)
+        key = request.key
+        place = request.place
+        limit = seats_in(request.owner_token)
         is_first = self._hand_over.serve_line(key, place, limit)
         lock = self._entries.lock(key)
         if lock is None or not lock.seats:
@@ -227,7 +232,8 @@ class Acquirer:
         A run that got the lock supersedes older runs of its task from now on. A refused run is
         noted to get the lock next if it is the newest, unless the holder has its own task id.
         """
-        key, claimant = request.key, request.claimant
+        key = request.key
+        claimant = request.claimant
         answer = answer._replace(generation=generation.number)
         held = self._entries.lock(key)
         if answer.is_acquired and held:

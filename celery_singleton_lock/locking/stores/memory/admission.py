@@ -32,7 +32,8 @@ class Admission:
     """The pauses, overrides and starts of all locks, and the decisions that follow from them."""
 
     def __init__(self, clock: Callable[[], float], entries: Entries) -> None:
-        self._clock, self._entries = clock, entries
+        self._clock = clock
+        self._entries = entries
         #: Lock key → who has paused it; until when.
         self.pauses: dict[str, tuple[Holder, float]] = {}
         #: Lock key and kind → the override; until when.
@@ -54,7 +55,8 @@ class Admission:
         """As admit.lua: why a step with an inner lock may not start. If it may, count that."""
         if pause := self.find_pause(key):
             return pause
-        now, aside = self._clock(), self._aside.setdefault(key, {})
+        now = self._clock()
+        aside = self._aside.setdefault(key, {})
         aside[owner_token] = math.inf  # so that it waits for no other start that is set aside
         refusal = self.refusal(key, owner_token)
         del aside[owner_token]
@@ -79,7 +81,8 @@ class Admission:
         rates = self._effective_rates(key, owner_token)
         if not rates:
             return None
-        starts, now = self._recorded_starts(key), in_us(self._clock())
+        starts = self._recorded_starts(key)
+        now = in_us(self._clock())
 
         def last_to_open(ahead: int) -> tuple[int, Rate]:
             times = [starts.opens_at(rate, now, ahead) for rate in rates]
@@ -99,7 +102,8 @@ class Admission:
 
     def is_news(self, key: str, place_name: str, wait: RateWait) -> bool:
         """Whether this place in line has yet to learn when its wait ends. It is taken to do so."""
-        starts, announced = self._recorded_starts(key), (place_name, wait.until)
+        starts = self._recorded_starts(key)
+        announced = (place_name, wait.until)
         if not wait.until or starts.announced == announced:
             return False
         starts.announced = announced
@@ -108,7 +112,8 @@ class Admission:
     def count_start(self, key: str, owner_token: str) -> None:
         """Log that this run starts now, if a rate applies to it."""
         if rates := self._effective_rates(key, owner_token):
-            starts = self._starts[key] = self._recorded_starts(key)
+            starts = self._recorded_starts(key)
+            self._starts[key] = starts
             starts.count(terms_in(owner_token).rates or (), rates, in_us(self._clock()))
 
     def _recorded_starts(self, key: str) -> Starts:
@@ -167,7 +172,8 @@ class Admission:
 
     def limits(self, key: str) -> Limits:
         """The lock's rates and overrides, as people see them."""
-        starts, now = self._recorded_starts(key), in_us(self._clock())
+        starts = self._recorded_starts(key)
+        now = in_us(self._clock())
         uses = (
             RateUse(rate, starts.used(rate, now), (starts.opens_at(rate, now) - now) / 1_000_000)
             for rate in self._in_force(key, starts.known_rates(now))

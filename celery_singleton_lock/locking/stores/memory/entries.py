@@ -143,7 +143,8 @@ class Entry:
 
         If the run's message may expire, nothing is noted. Returns whether the run is the newest.
         """
-        name, newest = generation.task_name, self.next.get(generation.task_name)
+        name = generation.task_name
+        newest = self.next.get(generation.task_name)
         kept_for = self.follows if self.is_kept else None
         is_kept_for_task = kept_for and kept_for.task_name == name
         rivals = (kept_for if is_kept_for_task else None, newest.generation if newest else None)
@@ -164,7 +165,8 @@ class Entries:
 
     def lock(self, key: str) -> Entry | None:
         """The lock's own entry; ``None`` if the lock is free. Expired entries are deleted."""
-        held, now = self.by_key.get(key), self._clock()
+        held = self.by_key.get(key)
+        now = self._clock()
         if held is None:
             return None
         if held.seats:
@@ -211,7 +213,8 @@ class Entries:
     def add(self, key: str, entry: Entry, followers: dict[str, Follower] | None = None) -> Entry:
         """Store an entry as the lock, or as one of its seats, and return it."""
         if entry.limit == 0:
-            lock = self.by_key[key] = entry
+            lock = entry
+            self.by_key[key] = entry
         else:
             lock = self.by_key.setdefault(key, Entry(GUARD, math.inf, NO_HOLDER))
             lock.seats = sorted((*lock.seats, entry), key=lambda entry: entry.holder.since)

@@ -30,7 +30,8 @@ class HandOver:
         That is a follower, the newest refused run of a task under "rerun", or the first run in
         line. If the latter is still in its queue, or the lock is paused, the lock is left free.
         """
-        followers, now = self._entries.remove(key, entry), self._clock()
+        followers = self._entries.remove(key, entry)
+        now = self._clock()
         if not followers and key not in self._lines.by_key:
             return
         if key in self._entries.by_key:  # other seats are left
@@ -58,7 +59,8 @@ class HandOver:
 
     def keep(self, key: str, entry: Entry, until: float) -> None:
         """Keep an entry without its run. If that ends soon, announce it to the next run in line."""
-        entry.owner_token, entry.expires_at = NOBODY, until
+        entry.owner_token = NOBODY
+        entry.expires_at = until
         self.settle_seats(key)
         self.announce_expiry(key)
 
@@ -115,7 +117,8 @@ class HandOver:
         entry = self._entries.ending_soon(key)
         first = self._lines.first_awake(key) if entry else None
         if entry and first and entry.announced_to != first.name:
-            entry.announced_to, first.is_woken = first.name, True
+            entry.announced_to = first.name
+            first.is_woken = True
             left_ms = max(0, math.ceil((entry.expires_at - self._clock()) * 1000))
             self._wakeups.send(first.process_name, key, f"+{left_ms}")
 
@@ -128,8 +131,10 @@ class HandOver:
         worker is notified, and that worker's other runs stay in line.
         """
         now = self._clock()
-        holder, call = as_holder(ahead.claimant, now, 0), ahead.claimant.call
-        heir, expires_at = ahead.owner_token, now + HANDED_OVER_FOR
+        holder = as_holder(ahead.claimant, now, 0)
+        call = ahead.claimant.call
+        heir = ahead.owner_token
+        expires_at = now + HANDED_OVER_FOR
         held = Entry(NOBODY, expires_at, holder, call=call, heir=heir, made_for=heir)
         self._entries.add(key, held)
         self._lines.move_up(key, ahead)

@@ -77,7 +77,8 @@ class StoredLines:
     """The lines of all locks."""
 
     def __init__(self, clock: Callable[[], float], admission: Admission) -> None:
-        self._clock, self._admission = clock, admission
+        self._clock = clock
+        self._admission = admission
         #: Lock key → name of a place → that place. It may have lapsed: see :meth:`of`.
         self.by_key: dict[str, dict[str, StandingPlace]] = {}
         #: Lock key → how many runs got the lock while another run was in its queue.
@@ -87,7 +88,8 @@ class StoredLines:
 
     def of(self, key: str) -> list[StandingPlace]:
         """The places in a lock's line, in any order. Lapsed ones are deleted."""
-        line, now = self.by_key.get(key, {}), self._clock()
+        line = self.by_key.get(key, {})
+        now = self._clock()
         for name in [name for name, place in line.items() if place.lapses_at <= now]:
             del line[name]
         return list(line.values())
@@ -98,7 +100,8 @@ class StoredLines:
         A redelivered run has a new owner token, so it takes over the place of its earlier delivery.
         If another task id has the place that it asks for, it gets a new one.
         """
-        place, task_id = request.place, request.claimant.task_id
+        place = request.place
+        task_id = request.claimant.task_id
         if place is None:
             return None
         own = self.by_key.get(request.key, {}).get(request.owner_token)
@@ -124,11 +127,15 @@ class StoredLines:
         """
         in_order = sorted(self.of(key), key=lambda place: place.number)
         ahead = next((place for place in in_order if place.is_awake), None)
-        first, served_then = math.inf, None
+        first = math.inf
+        served_then = None
         if ahead:
-            first, served_then = ahead.number, ahead.served
+            first = ahead.number
+            served_then = ahead.served
         if asker and asker.number and asker.number <= first:
-            ahead, first, served_then = None, asker.number, self._served_at(key, asker)
+            ahead = None
+            first = asker.number
+            served_then = self._served_at(key, asker)
         queued = next((place for place in in_order if not place.is_awake), None)
         if queued is None:
             return ahead, False
@@ -188,7 +195,8 @@ class StoredLines:
     def move_up(self, key: str, place: StandingPlace) -> None:
         """Take a place's first run out of the line. The next one of its process moves up."""
         self.leave(key, place.name)
-        worker, pid = place.claimant.worker, place.claimant.pid
+        worker = place.claimant.worker
+        pid = place.claimant.pid
         rest = Parked(key, place.process_name, worker, pid, place.behind, in_all=place.count - 1)
         self._add_parked(rest, place.lapses_at)
 

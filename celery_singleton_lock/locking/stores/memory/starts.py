@@ -42,7 +42,8 @@ class Starts:
         """Log the start of a run that has the rates ``own``, and to which others may apply."""
         known = self.known_rates(now)
         if own and _longest(own) >= _longest(known):
-            self.rates, self.rates_until = own, now + _longest(own)
+            self.rates = own
+            self.rates_until = now + _longest(own)
         kept_for = _longest([*own, *applied, *known])
         outdated = bisect_right(self.times, now - kept_for)
         del self.times[: max(outdated, len(self.times) + 1 - MOST_STARTS)]

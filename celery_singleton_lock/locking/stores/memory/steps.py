@@ -62,10 +62,14 @@ class _Steps:
     def stop(self, why: State, now: float) -> None:
         """Let no further step start. A step that is due in a week has to find this, too."""
         self.until = max(now, self.last_queued()) + REMEMBERED_FOR
-        self.stopped, self.queued, self.seen = why, {}, {}
+        self.stopped = why
+        self.queued = {}
+        self.seen = {}
 
     def note(self, report: Report, now: float) -> None:
-        flow, event, step = report.workflow, report.event, report.step
+        flow = report.workflow
+        event = report.event
+        step = report.step
         self.running.pop(report.execution, None)
         if report.execution and event in ("start", "renew"):
             self.running[report.execution] = now + flow.ttl
@@ -98,8 +102,12 @@ class Workflows:
 
     def report(self, report: Report) -> Answer:
         """Note what has become of a step, and release the lock after the last one."""
-        flow, event, now = report.workflow, report.event, self._clock()
-        key, token, steps = flow.key, flow.owner_token, self._live_steps(flow.owner_token)
+        flow = report.workflow
+        event = report.event
+        now = self._clock()
+        key = flow.key
+        token = flow.owner_token
+        steps = self._live_steps(flow.owner_token)
         if event == "start" and report.mark:
             if self._history.marks.get(report.mark.key, 0.0) > now:
                 return self._refuse(flow, "done")
@@ -130,7 +138,8 @@ class Workflows:
             if report.mark.is_needed or has_copy:
                 self._history.marks[report.mark.key] = now + report.mark.seconds
         if self._prolong(key, entry, steps, flow.ttl * is_first_run_on, flow.patience):
-            steps.active_at, until = now, entry.expires_at + flow.patience
+            steps.active_at = now
+            until = entry.expires_at + flow.patience
             steps.until = max(steps.until, until) if steps.stopped else until
             steps.call = (flow.generation, flow.task_name) if flow.generation else steps.call
             entry.owner_token = token if is_first_run_on else f"{token}+"
@@ -150,7 +159,9 @@ class Workflows:
 
     def _take_back(self, flow: Workflow, worker: str) -> Entry | None:
         """Give a workflow the lock that it has lost, if it may have that."""
-        key, token, entries = flow.key, flow.owner_token, self._entries.of(flow.key)
+        key = flow.key
+        token = flow.owner_token
+        entries = self._entries.of(flow.key)
         if not flow.fencing_token or self._admission.find_pause(key):
             return None
         for other in entries:
@@ -171,20 +182,24 @@ class Workflows:
         self, key: str, entry: Entry, steps: _Steps, at_least: float, patience: float
     ) -> bool:
         """Let the entry live for as long as its steps need it. False if the workflow is over."""
-        now, last_queued = self._clock(), steps.last_queued()
+        now = self._clock()
+        last_queued = steps.last_queued()
         until = max([now + at_least, *steps.running.values()])
         if steps.queued:
             until = max(until, last_queued, now + patience)
         if until <= now:
-            steps.seen, steps.active_at = {}, None
+            steps.seen = {}
+            steps.active_at = None
             return False
-        entry.expires_at = steps.queued_until = until
+        entry.expires_at = until
+        steps.queued_until = until
         self._hand_over.settle_seats(key)
         return True
 
     def interrupt(self, key: str, task_name: str, generation: int, ttl: float) -> bool:
         """Interrupt the lock's workflow, if it is of this task and older than ``generation``."""
-        entry, newest = self._entries.lock(key), self._history.newest.get((key, task_name))
+        entry = self._entries.lock(key)
+        newest = self._history.newest.get((key, task_name))
         if entry is None or OF_WORKFLOW not in entry.owner_token or self._admission.find_pause(key):
             return False
         steps = self._live_steps(entry.made_for)
@@ -251,9 +266,11 @@ class Workflows:
 
     def _live_steps(self, token: str) -> _Steps:
         """The steps of the first run with this owner token, without what has lapsed."""
-        steps, now = self._steps.get(token), self._clock()
+        steps = self._steps.get(token)
+        now = self._clock()
         if steps is None or steps.until <= now:
-            steps = self._steps[token] = _Steps()
+            steps = _Steps()
+            self._steps[token] = steps
         if steps.queued_until <= now:
             steps.queued = {}
         steps.running = {name: until for name, until in steps.running.items() if until > now}

@@ -37,7 +37,8 @@ class Wakeups:
 
     def wait_until(self, is_so: Callable[[], bool], seconds: float) -> None:
         """Wait until ``is_so()``, at most so long. The caller must not have the store's mutex."""
-        event, until = SignalSafeEvent(), time.monotonic() + seconds
+        event = SignalSafeEvent()
+        until = time.monotonic() + seconds
         try:
             self._events.add(event)  # before the first look, so that no change is missed
             while not is_so() and (left := until - time.monotonic()) > 0:

@@ -91,10 +91,12 @@ class RedisAdmin(RedisServer, ChangesLimits, KnowsCalls):
         """
         found: dict[str, list[Waiter]] = {key: [] for key in keys}
         for which, state in (("", "awake"), (":queue", "queued")):
-            first, left = 0, list(found)
+            first = 0
+            left = list(found)
             while left:
                 answers = self._client.run_each(PLACES, left, which=which, first=first, count=SWEPT)
-                left, first = [], first + SWEPT
+                left = []
+                first = first + SWEPT
                 for key, (count, *places) in answers:
                     for name, score, packed in places:
                         number = int(float(score))

@@ -30,7 +30,8 @@ class RedisFeatures(RedisServer, RunsOperations, KeepsWorkflows):
         return self._client.run(script, key, **{script.keys[0]: key}, **args)
 
     def run_operations(self, operation: Operation, keys: Sequence[str], **args: Value) -> list[Any]:
-        script, client = build_script(operation.lua), self._client
+        script = build_script(operation.lua)
+        client = self._client
         calls = [client.script_call(script, key, {script.keys[0]: key, **args}) for key in keys]
         return client.run_many(calls)
 
@@ -88,6 +89,7 @@ def _report_values(report: Report) -> dict[str, Value]:
         pairs = [(name, round(due_in * 1000)) for name, due_in in report.published]
         named["published"] = json.dumps(pairs)
     if report.mark:
-        named["mark"], named["mark_ms"] = report.mark.key, to_ms(report.mark.seconds)
+        named["mark"] = report.mark.key
+        named["mark_ms"] = to_ms(report.mark.seconds)
         named["is_marked"] = "1" if report.mark.is_needed else ""
     return named

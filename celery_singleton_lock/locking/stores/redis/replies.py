@@ -49,7 +49,8 @@ def parse_refusal(answer: str, place: Place | None = None) -> Acquisition:
         place = place._replace(number=int(refusal["number"]), served=refusal["served"])
     else:
         place = None
-    run, pause = refusal.get("holder"), refusal.get("pause")
+    run = refusal.get("holder")
+    pause = refusal.get("pause")
     is_queued = "kept_since_us" in refusal
     look_in = max(0, refusal.get("free_in_ms", 0)) / 1000
     if run:
@@ -84,7 +85,8 @@ def parse_reservation(answer: str, keys: tuple[str, str]) -> Reservation:
     is_reserved, pid, since_us, fencing_token, is_running, is_same_call, is_over, kept_us = numbers
     id_end = int(id_length)
     worker_end = id_end + int(worker_length)
-    task_id, worker = texts[:id_end].decode(), texts[id_end:worker_end].decode()
+    task_id = texts[:id_end].decode()
+    worker = texts[id_end:worker_end].decode()
     call = texts[worker_end:].decode()
     return Reservation(
         is_reserved == b"1",
@@ -124,7 +126,8 @@ def parse_limits(answer: str) -> Limits:
     found = json.loads(answer)
     rates = found.get("rates") or ()  # cjson writes an empty list as {}
     uses = (RateUse(_rate(rate["text"]), rate["used"], rate["wait_ms"] / 1000) for rate in rates)
-    limit, rate = found.get("limit"), found.get("rate")
+    limit = found.get("limit")
+    rate = found.get("rate")
     return Limits(
         tuple(uses),
         limit and _override(int(limit["value"]), limit),
@@ -178,7 +181,9 @@ def parse_waiters(name: str, number: int, place: Mapping[str, Any], state: str) 
     them. The last one listed says how many more wait.
     """
     runs = place.get("runs") or [{**place, "owner_token": name, "number": number}]
-    worker, pid, state = place["worker"], int(place["pid"]), "parked" if "runs" in place else state
+    worker = place["worker"]
+    pid = int(place["pid"])
+    state = "parked" if "runs" in place else state
     waiters = []
     for run in runs:
         own = int(run["number"])

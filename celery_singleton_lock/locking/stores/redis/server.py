@@ -19,7 +19,8 @@ class RedisServer(LockStore):
     def __init__(self, address: RedisAddress) -> None:
         self.address = address
         self._endpoint = Endpoint(address)
-        self._client, self._connections = ScriptClient(self._endpoint), self._endpoint.route
+        self._client = ScriptClient(self._endpoint)
+        self._connections = self._endpoint.route
         self.knows_deck = self._endpoint.longest_command >= 2 * ON_DECK_FOR
         #: Whether all keys of a script have to lie in one slot; see ``check()``.
         self._has_slots = self._endpoint.is_cluster

@@ -62,7 +62,9 @@ class Script(NamedTuple):
         Raises:
             TypeError: A name is not in the header, or one that is not optional is left out.
         """
-        lock, nothing = 0, 3  # positions in the tuple that arrange() picks from
+        # Positions in the tuple that arrange() picks from.
+        lock = 0
+        nothing = 3
         given = {"lock": lock, "bucket": 1, "line": 2} | {n: i for i, n in enumerate(names, 4)}
         taken = {*self.keys, *self.args}
         if {*names} - taken or taken - self.optional - {*given}:
@@ -72,7 +74,8 @@ class Script(NamedTuple):
             count = max((i for i, name in enumerate(wanted, 1) if name in given), default=0)
             return [given.get(name, gap) for name in wanted[:count]]
 
-        keys, args = positions(self.keys, lock), positions(self.args, nothing)
+        keys = positions(self.keys, lock)
+        args = positions(self.args, nothing)
         first, *more = keys + args
         pick = itemgetter(first, *more) if more else itemgetter(slice(first, first + 1))
 
