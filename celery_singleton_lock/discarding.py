@@ -125,7 +125,7 @@ class Discard:
             status.key for status in statuses if status.waiting and covers(self._key, status.key)
         ]
         waiters = [waiter for line in store.lines(keys) for waiter in line if waiter.task_id]
-        in_store = Counter[str]()
+        in_store: Counter[str] = Counter()
         for waiter in waiters:
             if waiter.state == "parked":
                 in_store[waiter.worker] += 1 + waiter.behind

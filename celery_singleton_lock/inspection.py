@@ -242,7 +242,7 @@ class Locks:
         tasks = self._task_pauses.tasks_with_lock_name(name_and_digest(key)[0])
         for override in overrides:
             check_can_override(tasks, override)
-            if isinstance(override.value, tuple) and not (is_ceiling or may_raise):
+            if isinstance(override.value, tuple) and not is_ceiling and not may_raise:
                 check_lifts_no_rate(tasks, override.value)
         self._overrides.set(key, overrides)
 

@@ -144,7 +144,9 @@ class Lock:
         """
         options = self._options
         is_known = options.lock_headers or is_task_lock(self.app, options.lock_name)
-        if not isinstance(headers, Mapping) or (is_known and {*headers} != {*options.lock_headers}):
+        if not isinstance(headers, Mapping):
+            raise self._wrong_headers()
+        if is_known and set(headers) != set(options.lock_headers):
             raise self._wrong_headers()
         found = Lock(self.app, replace(options, lock_headers=tuple(headers)), *self._call)
         found._call_key = key_with_headers(found._call_key, found._options.header_values(headers))

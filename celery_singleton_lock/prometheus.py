@@ -66,7 +66,8 @@ def _new_value(kind: str, *args: Any, **kwargs: Any) -> Any:
 
     The files of gauges keep their pids, by which ``mark_process_dead()`` finds them. None is ours.
     """
-    return (_by_pid if kind == "gauge" else _by_slot)(kind, *args, **kwargs)
+    value_class = _by_pid if kind == "gauge" else _by_slot
+    return value_class(kind, *args, **kwargs)
 
 
 if _DIRECTORY in os.environ:  # if files had process ids for names, each dead child would leave one
@@ -309,6 +310,7 @@ def _starts_left(lock: LockSnapshot) -> int:
         # The store knows a task's rates only while it has recent starts.
         own = (min((r.starts for r in task.terms.rates or ()), default=UNLIMITED) for task in tasks)
         left.append(max(own, default=UNLIMITED))
-    if not (limits.rates or lock.seats) and any(callable(task.lock_rate) for task in tasks):
+    is_rate_known = limits.rates or lock.seats
+    if not is_rate_known and any(callable(task.lock_rate) for task in tasks):
         return 1  # the first start will show the rate
     return max(1, min(left))

@@ -244,9 +244,11 @@ class SingletonTask(Task):
         if own and needs_no_key(own, args or (), kwargs or {}) and is_enabled(self.app):
             return send(**signed(message))
         call = make_call(self, args, kwargs, is_canvas_step=is_canvas_step, **options)
-        if call and (is_canvas_step or options.get("retries")):
+        if call is None:
+            return send(**message)
+        if is_canvas_step or options.get("retries"):
             call = call._replace(is_sent_by_worker=True)
-        return publish(self, call, message, send) if call else send(**message)
+        return publish(self, call, message, send)
 
     def apply(
         self,
@@ -322,7 +324,8 @@ class SingletonTask(Task):
             return super().retry(**options)
         run = Run.of(self)
         headers = options.get("headers")  # if given, they replace those of the request
-        headers = self.request.headers if headers is None else headers
+        if headers is None:
+            headers = self.request.headers
         call = retry_call(run, args, kwargs, headers)
         inheriting = passing_on(run, call)
         if options.get("task_id") not in (None, self.request.id):

@@ -51,7 +51,8 @@ class LockSnapshot(NamedTuple):
         """Where ``holder`` runs, or who has paused the lock. Between two steps that is nowhere."""
         holder = self.holder or self.pause
         flow = self.workflow
-        own = [holder.worker] if holder and (flow is None or flow.is_first_run_on) else []
+        has_own_worker = flow is None or flow.is_first_run_on
+        own = [holder.worker] if holder and has_own_worker else []
         steps = flow.running_steps if flow else ()
         return list(dict.fromkeys([*(step.worker for step in steps), *own]))
 

@@ -163,7 +163,8 @@ def _top_run_lease(stack: list[Any], frame: _Frame | None) -> Lease | None:
         # The user's __call__ may have called Celery's, which hides the run's request behind a new
         # one (of 5.4; that of 5.7 is a copy).
         below = vars(stack[-2]).get(RUN)
-        top = stack[-2] if below is not None and frame.run() is below else top
+        if below is not None and frame.run() is below:
+            top = stack[-2]
     lease = getattr(vars(top).get(RUN), "lease", None)
     # Check the type: Celery makes an attribute of each header, so a message can set this one.
     return lease if isinstance(lease, Lease) else None
@@ -214,15 +215,16 @@ def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], _RunInContext])
 
     def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:  # noqa: N807
         request = self.request_stack.top
+        next_call = user_call or Task.__call__  # not earlier, because Celery patches its own
         if type(self) is not task_class:  # a subclass's wrapper has handled this call already
-            return (user_call or Task.__call__)(self, *args, **kwargs)
+            return next_call(self, *args, **kwargs)
         run = None if request is None or request.called_directly else run_of(self, request)
         if run is None or run.is_in_body:
             if self.lock_rate is not None:
                 _warn_if_mapped(self)
             # A call in a hook, before or after the body, is a part of the run.
             with calling_directly(self):
-                return (user_call or Task.__call__)(self, *args, **kwargs)
+                return next_call(self, *args, **kwargs)
         if run.shared:  # it has joined another run: return that run's value, and skip the body
             return run.shared[0]
         if not run.is_started and self._singleton_options is not None:

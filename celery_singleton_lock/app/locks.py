@@ -130,7 +130,9 @@ class AppLocks:
         Raises:
             ConfigurationError: That lease allows more runs than ``limit``.
         """
-        for key in keys if self._holds else ():
+        if not self._holds:
+            return None
+        for key in keys:
             hold = self._holds.get((owner_here(), key))
             if hold and hold.lease.is_held and not hold.is_abandoned():
                 break
@@ -253,11 +255,12 @@ class AppLocks:
         if isinstance(store, KeepsWorkflows):  # by force, or the next step would take it back
             numbers = {flow.fencing_token for flow in store.workflows([key])[0]}
             for holder, _ in store.seats([key])[0]:
-                if holder.fencing_token in numbers:
-                    is_of_workflow |= store.force_release(key, holder)
-        for part in list(self._parts.values()) if is_of_workflow else ():
-            if isinstance(part, Poller):
-                part.ask_now(key)
+                if holder.fencing_token in numbers and store.force_release(key, holder):
+                    is_of_workflow = True
+        if is_of_workflow:
+            for part in list(self._parts.values()):
+                if isinstance(part, Poller):
+                    part.ask_now(key)
         return self._renewer.invalidate(key) or is_of_workflow
 
     def stop_renewing(self, lease: ChildLease) -> None:

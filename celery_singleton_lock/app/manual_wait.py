@@ -148,7 +148,7 @@ class AsyncWait(ManualWait):
                     await asyncio.wait([turn], timeout=min(self._seconds, longest_wait(self._app)))
                 await self._wait(pass_turn)
                 # If the loop has stood still since the store said yes, the lock may have expired.
-                while self.lease and not (self.holder or self.lease.is_held):
+                while self.lease and not self.holder and not self.lease.is_held:
                     await self._wait(pass_turn)
             return finish(self)
         except GeneratorExit:  # its loop is gone

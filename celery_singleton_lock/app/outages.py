@@ -77,7 +77,10 @@ class Outages:
             error: Why it gets no answer; ``None`` if it does again.
         """
         was_down = bool(self._without_answer)
-        (self._without_answer.add if error else self._without_answer.discard)(who)
+        if error:
+            self._without_answer.add(who)
+        else:
+            self._without_answer.discard(who)
         if error and not was_down:
             self._began = time.monotonic(), str(error)
             outage_began.send(sender=None, event=OutageEvent(str(self._store), str(error)))

@@ -57,7 +57,8 @@ def allowed_hold(app: Any, key: str, holder: Holder) -> float:
     is_here = holder.worker == THIS_WORKER.get(app).name
     times = [allowed_time(task, is_here=is_here) for task in tasks]
     # No time limit applies to a manual lock, or to a workflow as a whole.
-    if not (tasks and holder.task_id) or _has_workflow(tasks):
+    is_of_known_task = tasks and holder.task_id
+    if not is_of_known_task or _has_workflow(tasks):
         times.append(WITHOUT_LIMIT)
     return max(times)
 

@@ -54,7 +54,7 @@ def is_of_task(pause: Holder | None) -> bool:
 
 def is_lock(status: LockStatus) -> bool:
     """Whether the store has found a lock in use, and not only the pause of a whole task."""
-    is_idle = is_of_task(status.pause) and not (status.holder or status.waiting)
+    is_idle = is_of_task(status.pause) and not status.holder and not status.waiting
     return not (is_idle or is_wildcard(status.key))
 
 
@@ -68,7 +68,8 @@ def find_task_pauses(statuses: Iterable[LockStatus]) -> list[TaskPause]:
             pauses[name] = max(
                 status.pause, pauses.get(name, status.pause), key=lambda one: one.since
             )
-            buckets[name] += is_wildcard(status.key)
+            if is_wildcard(status.key):
+                buckets[name] += 1
     return [TaskPause(name, pauses[name], buckets[name] == BUCKETS) for name in sorted(pauses)]
 
 
@@ -161,7 +162,10 @@ class TaskPauses:
         # A reservation beside a lock has the lock's name and digest.
         keys = {named_lock_key(self._prefix, *name_and_digest(status.key)) for status in found}
         for task in self.tasks_with_lock_name(lock_name):
-            if task.lock_args == () or (task.lock_args is None and not task.signature.parameters):
+            counted_arguments = (
+                task.signature.parameters if task.lock_args is None else task.lock_args
+            )
+            if not counted_arguments:  # then all its calls have one lock
                 keys.add(task.key(self._prefix, (), {}))
         # Of two pauses, a status shows the longer one.
         return keys - {

@@ -113,7 +113,8 @@ class Abort(ABC):
 
         The loss of a lease may be reported only once, so that is retried until the body is over.
         """
-        for _ in count() if error is LeaseLostError else range(_TRIES):
+        tries = count() if error is LeaseLostError else range(_TRIES)
+        for _ in tries:
             time.sleep(_PAUSE)
             if self._is_over:
                 return
@@ -153,9 +154,9 @@ class Abort(ABC):
     def _is_in_body(self, frame: FrameType | None) -> bool:
         """Whether the error may be raised in ``frame``. Assumed if the body's code is unknown."""
         while self._body is not None and frame is not None and frame.f_code is not self._body:
-            if _would_swallow(frame) or (
-                self._error is not LeaseLostError and _is_unsafe_to_abort(frame)
-            ):
+            if _would_swallow(frame):
+                return False
+            if self._error is not LeaseLostError and _is_unsafe_to_abort(frame):
                 return False
             frame = frame.f_back
         return frame is not None
@@ -343,7 +344,8 @@ def _would_swallow(frame: FrameType) -> bool:
     """Whether this is a finalizer, or logs, or sends a Celery signal: each swallows errors."""
     name = frame.f_code.co_name
     package = _frame_package(frame)
-    return name == "__del__" or package == "logging" or (name == "send" and package in _PACKAGES)
+    sends_signal = name == "send" and package in _PACKAGES
+    return name == "__del__" or package == "logging" or sends_signal
 
 
 def _is_unsafe_to_abort(frame: FrameType) -> bool:

@@ -99,11 +99,12 @@ def _retry_after_seconds(retry_after: Any) -> float | None:
     the longest wait counts.
     """
     values = retry_after if isinstance(retry_after, (list, tuple)) else [retry_after]
-    parsed = (
-        part
-        for value in values
-        for part in (_parsed(value) if isinstance(value, (str, bytes)) else [value])
-    )
+    parsed: list[Any] = []
+    for value in values:
+        if isinstance(value, (str, bytes)):
+            parsed += _parsed(value)
+        else:
+            parsed.append(value)
     return max((seconds for seconds in map(_seconds, parsed) if seconds is not None), default=None)
 
 
@@ -132,7 +133,9 @@ def _seconds(retry_after: Any) -> float | None:
 
 def _parsed(header: str | bytes) -> list[float | datetime | None]:
     """The numbers or dates in a header. HTTP clients join repeated headers with commas."""
-    text = (header.decode("latin-1") if isinstance(header, bytes) else header).strip()
+    if isinstance(header, bytes):
+        header = header.decode("latin-1")
+    text = header.strip()
     parts = {part.strip() for part in _WEEKDAY.sub("", text).split(",")}
     if len(parts) == 1 or not _THOUSANDS.fullmatch(text):
         values = [_number_or_date(part) for part in parts]

@@ -174,7 +174,8 @@ class ConflictHandler:
         if self._is_about_to_release(answer):
             return True
         can_read_results = result_readers(type(run.task), run.task.app) == "all"
-        if answer.is_kept or (can_read_results and not run.is_result_ignored):
+        has_readable_result = can_read_results and not run.is_result_ignored
+        if answer.is_kept or has_readable_result:
             return False
         renewed_at = time.time() - (run.options.lock_ttl - answer.look_in)
         return renewed_at < (Waiting.from_headers(run.headers).away_since or 0.0)
@@ -405,7 +406,8 @@ class ConflictHandler:
         run = self._run
         holder = answer.holder
         is_new = not (run.must_not_be_skipped or run.waiting.requeues)
-        if not (run.delivery.may_begin_burst and is_new) or answer.is_kept:
+        may_begin_burst = run.delivery.may_begin_burst and is_new
+        if not may_begin_burst or answer.is_kept:
             return False
         held_for = time.time() + run.locks.clock_ahead - holder.since
         return bool(holder.task_id and held_for < CLOSE_RACE)
@@ -446,8 +448,8 @@ class ConflictHandler:
     def _should_stop_waiting(self, answer: Acquisition) -> bool:
         """Whether waiting in the slot is useless: no release is near, or the worker stops."""
         run = self._run
-        is_long_wait = self._is_kept_for_a_queued_run(answer) or answer.is_paused
-        is_long_wait |= answer.is_rate_limited and answer.look_in > MAX_BLOCKING_WAIT
+        waits_for_rate = answer.is_rate_limited and answer.look_in > MAX_BLOCKING_WAIT
+        is_long_wait = self._is_kept_for_a_queued_run(answer) or answer.is_paused or waits_for_rate
         is_stopping = not run.is_eager and run.locks.is_stopping()
         return is_long_wait or is_with_itself(self._run, answer) or is_stopping
 
@@ -478,7 +480,8 @@ class ConflictHandler:
         late_by = self._seconds_overdue() if answer.is_first else 0.0
         if late_by > DUE_FOR and not is_parked:
             due_in += min(late_by, run.waiting.grace)  # or its place expires before it gets a slot
-        if (run.delivery.was_woken or late_by > DUE_FOR) and not answer.is_paused:
+        has_had_turn = run.delivery.was_woken or late_by > DUE_FOR
+        if has_had_turn and not answer.is_paused:
             run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
         is_place_recorded = answer.place is not None and answer.place.due_in == due_in
         waiting = run.waiting

@@ -158,7 +158,9 @@ class Coroutines:
         return is_marked or task.get_loop() is self._unshared
 
     def _is_cleaning_up(self, task: asyncio.Task[Any]) -> bool:
-        return task in self._cancelled or bool(getattr(task, "cancelling", int)())
+        if task in self._cancelled:
+            return True
+        return hasattr(task, "cancelling") and task.cancelling() > 0  # new in Python 3.11
 
     def _abandoned_calls(self, loop: Any) -> list[Callable[[], bool]]:
         """For each call in a thread whose caller was cancelled: a test of whether it still runs.

@@ -28,7 +28,8 @@ def warn_of_doubtful_key(run: Run) -> None:
     reserved = read_reserved_key(run.headers) or run.key
     sent = read_callers_key(run.headers, options.lock_name, values) or run.named_key
     is_own = reserved in (run.key, queued_key(run.key)) or lock_of_call(reserved) == run.key
-    if not (is_own and run.named_key.endswith(sent)) and warned.is_new(f"different {name}"):
+    is_same_key = is_own and run.named_key.endswith(sent)
+    if not is_same_key and warned.is_new(f"different {name}"):
         logger.warning(
             "The caller of task %s derived a different lock key than this worker, so calls may be "
             "dropped as duplicates of unrelated calls. Make lock_args depend only on the task's "

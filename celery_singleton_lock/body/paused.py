@@ -32,7 +32,9 @@ def first_equal_call(run: Run, pause_left: float = 0.0) -> Holder | None:
     digest = run.options.call_digest(run.args, run.kwargs)
     key = first_call_key(run.key, digest)
     reserved = read_reserved_keys(run.headers)  # has this key too if the caller got no answer
-    if not digest or (reserved and key not in reserved):
+    if not digest:
+        return None
+    if reserved and key not in reserved:
         return None  # its own reservation has kept equal calls from being published
     store = run.locks.store
     seconds = min(pause_left + run.options.lock_reservation_ttl, LONGEST)

@@ -54,6 +54,7 @@ def _has_its_outcome(run: Run) -> bool:
     """Whether a run whose task id has succeeded can end silently, with nobody left waiting (R6)."""
     request = run.task.request
     has_next_steps = request.chain or request.chord or request.callbacks
-    if run.is_eager or (has_next_steps and not run.waiting.is_redelivered):
+    others_wait_for_it = has_next_steps and not run.waiting.is_redelivered
+    if run.is_eager or others_wait_for_it:
         return False
     return run.is_result_ignored or has_succeeded(run.task, run.id)

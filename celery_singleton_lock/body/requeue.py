@@ -61,14 +61,15 @@ def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError
     # A new message would reset the queue's delivery count for a run that has crashed.
     if not (may_redeliver_locally and _is_counted_by_queue(run, reason)):
         # On its way to being parked, it is older than all that is in its queue.
-        to_front = bool(waiting.place) and not (delay or waiting.requeues)
+        to_front = bool(waiting.place) and not delay and not waiting.requeues
         try:
             send(run.task.app, run.delivery, new_headers, is_last_try, to_front)
         except RequeueError as error:
             line = "Could not requeue task %s[%s]: %s"
             logger.debug(line, run.task.name, run.id, error, extra=run.fields)
             # The main process does nothing while the broker is down, so it cannot redeliver either.
-            may_redeliver_locally &= not isinstance(error, BrokerDownError)
+            if isinstance(error, BrokerDownError):
+                may_redeliver_locally = False
         else:
             raise Requeued(str(reason))
     if may_redeliver_locally:
@@ -110,4 +111,5 @@ def _is_counted_by_queue(run: Run, reason: SingletonError) -> bool:
         return False
     is_with_itself = holder is not None and holder.task_id == run.id
     is_recent = time.monotonic() - delivery.received_at < delivery.same_message_for
-    return is_recent and (delivery.has_crashed or is_with_itself)
+    follows_own_delivery = delivery.has_crashed or is_with_itself
+    return is_recent and follows_own_delivery

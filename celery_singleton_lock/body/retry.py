@@ -44,8 +44,10 @@ def retry_call(run: Run, args: Any, kwargs: Any, headers: Any) -> Call | None:
         key = run.key.removeprefix(run.locks.address.key_prefix)
         same = task.request.args or (), task.request.kwargs or {}
         return Call(run.options, key, *same, is_key_pinned=True)
-    args = task.request.args if args is None else args
-    kwargs = task.request.kwargs if kwargs is None else kwargs
+    if args is None:
+        args = task.request.args
+    if kwargs is None:
+        kwargs = task.request.kwargs
     call = make_call(task, args, kwargs)
     return call._replace(key=call.final_key(values)) if call else None
 
@@ -147,7 +149,8 @@ def _reserve(run: Run, call: Call, seconds: float) -> list[str]:
     # retry with other arguments needs its own key too.
     keeps_lock = key == run.key and run.own_lease.is_held
     is_same = is_same_call(claimant.call, run.own_lease.request.claimant.call)
-    if keeps_lock and (is_same or claimant.yields_to_any):
+    lock_covers_retry = is_same or claimant.yields_to_any
+    if keeps_lock and lock_covers_retry:
         return [key]
     ttl = min(seconds + options.lock_reservation_ttl, LONGEST)
     try:

@@ -257,7 +257,8 @@ class Run:
         if self._has_ended and RESERVED not in self.headers:
             return  # the second call: after_return came first, and this is task_postrun
         self.state = state
-        has_succeeded = (state == states.SUCCESS and is_reported) or self.is_replaced
+        has_reported_success = state == states.SUCCESS and is_reported
+        has_succeeded = has_reported_success or self.is_replaced
         try:
             self.release(has_succeeded)
         except BaseException:

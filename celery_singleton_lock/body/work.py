@@ -116,7 +116,8 @@ class Work:
             tracebacks = [error.__traceback__ for error in self._errors]
             return any(reached and reached.tb_frame in frames for reached in tracebacks)
         is_slow = time.monotonic() > self._interrupted_at + _PATIENCE
-        if (is_waiting or is_slow) and not self._is_held_back:
+        is_held_back = is_waiting or is_slow
+        if is_held_back and not self._is_held_back:
             self._is_held_back = True
             logger.warning(
                 "Task %s[%s] cannot be interrupted yet, because it is waiting for a coroutine or "
@@ -196,8 +197,10 @@ class Work:
             for frame, _ in walk_stack(inspect.currentframe()):
                 if module_name(frame) == "concurrent.futures.thread":
                     self._note([getattr(frame.f_locals.get("self"), "future", None)])
-        if self._is_held_back or (self._interrupted_at and is_elsewhere):
-            self._errors.append(error := Interrupted())
+        is_out_of_reach = self._interrupted_at and is_elsewhere
+        if self._is_held_back or is_out_of_reach:
+            error = Interrupted()
+            self._errors.append(error)
             raise error
 
     @contextmanager
@@ -246,7 +249,7 @@ def find_wait(top: FrameType | None) -> Wait | None:
     callers = list(takewhile(lambda f: _is_outside_loop(f) and not _waits_for_work(f), frames))
     # A generator, such as as_completed(), does not return after each wait, but what it calls does.
     inside = list(dropwhile(_is_generator, frames[len(callers) :]))
-    if not (callers and inside) or inside[0].f_code.co_name not in WAIT_NAMES:
+    if not callers or not inside or inside[0].f_code.co_name not in WAIT_NAMES:
         return None
     if inside[0].f_code.co_name == "map" and module_name(inside[0]) not in _POOLS:
         return None  # that of an executor only submits

@@ -31,11 +31,10 @@ class StoredOutcome(NamedTuple):
     @property
     def is_sharable(self) -> bool:
         """Whether it is the outcome of a body: a value, or an error that others can raise."""
-        return self.state == states.SUCCESS or (
-            self.state == states.FAILURE
-            and isinstance(self.result, Exception)
-            and not isinstance(self.result, WorkerLostError)
-        )
+        if self.state == states.FAILURE:
+            was_killed = isinstance(self.result, WorkerLostError)
+            return isinstance(self.result, Exception) and not was_killed
+        return bool(self.state == states.SUCCESS)
 
     @property
     def has_nothing_to_share(self) -> bool:

@@ -58,7 +58,8 @@ class SingletonResult(AsyncResult):
         # Pickle cannot name a class that was combined with a custom result class at run time. So
         # pickle that base class, and let _made_again() combine the two again.
         make, args, *rest = super().__reduce__()
-        make = self._theirs if make is type(self) else make
+        if make is type(self):
+            make = self._theirs
         return SingletonResult._made_again, (make, args, self.is_duplicate, self.holder), *rest
 
     @classmethod

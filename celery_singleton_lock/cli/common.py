@@ -212,7 +212,8 @@ def ask_workers(
     Raises:
         CeleryCommandException: The broker is down.
     """
-    if (workers is not None and not workers) or why_no_remote_control(app):
+    is_for_nobody = workers is not None and not workers
+    if is_for_nobody or why_no_remote_control(app):
         return {}  # also if the broker is down
     with connected(app) as connection:
         if seconds < 1 and hasattr(connection.transport, "brpop_timeout"):

@@ -76,13 +76,16 @@ def discard(
     with connected(app) as connection, closing(Discard(app, connection, key, timeout)) as waiting:
         found = waiting.find()
         ended = 0
-        if found.without_remote_control and not (found.total or is_json):
+        if found.without_remote_control and not found.total and not is_json:
             raise command_error(describe_unreachable(app, found))
         places = [f"{count} on {worker}" for worker, count in sorted(found.parked.items())]
-        places += [f"{found.in_backlogs} in backlogs"] if found.in_backlogs else []
+        if found.in_backlogs:
+            places.append(f"{found.in_backlogs} in backlogs")
         lines = [f"Calls waiting for {what}: {found.total}"]
-        lines[0] += f" ({', '.join(places)})" if places else ""
-        if not (yes and (is_json or ctx.obj.quiet)):
+        if places:
+            lines[0] += f" ({', '.join(places)})"
+        is_terse = is_json or ctx.obj.quiet
+        if not yes or not is_terse:
             for line in (*lines, *describe_sharing(app, name), *_out_of_reach(app, found)):
                 click.echo(escaped(line), err=is_json)
         if found.total:

@@ -207,8 +207,10 @@ def _overdue_holders(app: Any, fleet: Fleet) -> Iterator[tuple[LockSnapshot, Hol
     """Each such holder, with its lock and the seconds that it was allowed."""
     for row in (one for status in fleet.locks for one in status.per_holder()):
         holder = row.holder
+        if holder is None:
+            continue
         # A manual lock may be meant to last for days, as that of a leader is.
-        if holder is None or not (holder.task_id or row.waiting):
+        if not holder.task_id and not row.waiting:
             continue
         by_worker = fleet.setups.get(holder.worker, {}).get("allowed_times", {})
         if holder.task_id in by_worker and not row.workflow:

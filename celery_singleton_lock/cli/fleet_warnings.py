@@ -249,7 +249,8 @@ def unread_queues(
         tasks[queue].append(task)
     for queue, count in counts.items():
         of_tasks = f"Tasks routed to it: {', '.join(tasks[queue])}" if queue in tasks else ""
-        if queue not in consumed and (of_tasks or count):
+        is_in_use = of_tasks or count
+        if is_in_use and queue not in consumed:
             yield with_details(
                 f"No worker consumes the queue {queue} ({plural(count, 'message')} waiting)",
                 of_tasks,

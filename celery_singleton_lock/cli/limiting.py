@@ -88,7 +88,8 @@ def limit(
     Exits with 1 if the override is refused, or if there is none to reset.
     """  # noqa: D301 - click wants that character
     arguments, number = (words, None) if reset else _arguments_and_limit(words)
-    if reset and (rate or seconds):
+    has_values = rate or seconds
+    if reset and has_values:
         raise click.UsageError("--reset removes the overrides, so it takes no --rate or --for")
     if not (reset or rate or number):
         raise click.UsageError("Pass a new limit (such as 20), a rate (--rate 50/m), or --reset")
@@ -219,7 +220,7 @@ def _on_ceiling(tasks: Sequence[LockOptions], ceiling: Override) -> Iterator[str
     if own and all(value and _keeps_within(value, ceiling.value) for value in own):
         fact = f"The new {kind} has no effect, because the task's own {kind} is not higher"
         yield with_details(fact, ceiling_only)
-    elif any(value is None or (value and _pace(value) < _pace(ceiling.value)) for value in own):
+    elif None in own or any(_pace(value) < _pace(ceiling.value) for value in own if value):
         yield with_details(f"Calls that have a lower {kind} will keep it", ceiling_only)
 
 
@@ -240,13 +241,13 @@ def _describe_lock_overrides(locks: Locks, name: str, like: Sequence[Override] =
     keys = (status.key for status in locks._statuses() if name_and_digest(status.key)[0] == name)
     found = with_limits(locks, [LockSnapshot(key, None) for key in keys if not is_wildcard(key)])
     kinds = {kind_of(override) for override in like}
-    own = [
-        status
-        for status in found
-        if any(
-            not one.is_of_task and (not kinds or kind_of(one) in kinds) for one in status.overrides
-        )
-    ]
+    own = []
+    for status in found:
+        own_kinds = {kind_of(one) for one in status.overrides if not one.is_of_task}
+        if kinds:
+            own_kinds &= kinds
+        if own_kinds:
+            own.append(status)
     if not own:
         return []
     lines = describe_overrides(own[:MOST_NAMED], of_task=False)

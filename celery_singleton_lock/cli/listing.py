@@ -169,9 +169,11 @@ def _echo_rows(
     has_seats = any(rows[0].is_shared for rows in by_lock)
     has_rates = any(rows[0].rates for rows in by_lock)
     columns = [*_COLUMNS, _SEATS] if has_seats else [*_COLUMNS]
-    columns += _RATE if has_rates else ()
+    if has_rates:
+        columns += _RATE
     has_steps = any(rows[0].workflows for rows in by_lock)
-    columns += [_STEPS] if has_steps else ()
+    if has_steps:
+        columns.append(_STEPS)
     if arguments is not None:
         columns.append(_ARGUMENTS)
     cells = []
@@ -179,10 +181,13 @@ def _echo_rows(
     for rows in by_lock:
         first = rows[0]
         # The one row of a lock with a rate shows a holder that needs attention, or else the oldest.
-        for row in troubled_first(rows, states)[:1] if first.rates else rows:
+        shown = troubled_first(rows, states)[:1] if first.rates else rows
+        for row in shown:
             more = [seats_cell(row)] if has_seats else []
-            more += rate_cells(row) if has_rates else ()
-            more += [steps_cell(row)] if has_steps else []
+            if has_rates:
+                more += rate_cells(row)
+            if has_steps:
+                more.append(steps_cell(row))
             if arguments is not None:
                 more.append(_arguments(row, arguments) or "-")
             cells.append((*row_cells(row, states), *more))
@@ -207,18 +212,31 @@ def _filtered(
     workers = {one for status in found for one in status.workers}
     wanted_workers = _meant(ctx, worker, workers, worker)
     for status in found:
-        holder = status.holder or status.pause
-        states = {one.state for one in (status.holder, status.pause) if one}
-        states |= {"rate_limited"} if status.is_rate_limited else set()
-        states |= {"workflow"} if status.workflow else set()
-        states = states or {"limited" if is_wildcard(status.key) else "free"}
-        if (
-            (wanted_names is None or name_and_digest(status.key)[0] in wanted_names)
-            and (wanted_workers is None or any(one in wanted_workers for one in status.workers))
-            and (state in (None, "dead") or state in states)
-            and (older_than is None or (holder is not None and age(holder.since) > older_than))
-        ):
+        if wanted_names is not None and name_and_digest(status.key)[0] not in wanted_names:
+            continue
+        if wanted_workers is not None and not any(one in wanted_workers for one in status.workers):
+            continue
+        if state not in (None, "dead") and state not in _states(status):
+            continue
+        if older_than is None or _is_older(status, older_than):
             yield status
+
+
+def _states(status: LockSnapshot) -> set[str | None]:
+    """The values of ``--state`` that match this lock."""
+    states = {one.state for one in (status.holder, status.pause) if one}
+    if status.is_rate_limited:
+        states.add("rate_limited")
+    if status.workflow:
+        states.add("workflow")
+    if not states:
+        states.add("limited" if is_wildcard(status.key) else "free")
+    return states
+
+
+def _is_older(status: LockSnapshot, seconds: float) -> bool:
+    holder = status.holder or status.pause
+    return holder is not None and age(holder.since) > seconds
 
 
 def _meant(

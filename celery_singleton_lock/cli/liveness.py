@@ -118,7 +118,9 @@ class RunStates:
         for status in idle:
             then = status.workflow
             now = status._replace(workflows=latest[status.key]).workflow
-            if then and (now is None or _has_moved(then, now, passed)):
+            if then is None:
+                continue
+            if now is None or _has_moved(then, now, passed):
                 self._findings[status.key, status.holder] = RUNS, ""
 
     def _is_denied(self, holder: Holder) -> bool:
@@ -150,14 +152,15 @@ class RunStates:
             return self._of_run(status)
         if finding := self._findings.get((status.key, status.holder)):
             return finding[0]
-        if flow.is_first_run_on and not (flow.running or flow.queued):
+        if flow.is_first_run_on and not flow.running and not flow.queued:
             return self._of_run(status)
         ttl = min(self._ttls.get(name_and_digest(status.key)[0], [math.inf]))
         has_heartbeat = (flow.idle_for or 0.0) < ttl * (1 - RENEWED)
         if flow.running and has_heartbeat:
             return RUNS
         first = self._of_run(status) if flow.is_first_run_on else GONE
-        return first if first == RUNS or (first != GONE and has_heartbeat) else DEAD
+        may_be_alive = first != GONE and has_heartbeat
+        return first if first == RUNS or may_be_alive else DEAD
 
     def _of_run(self, status: LockSnapshot) -> str:
         """As :meth:`of`, for an ordinary run, or the first run of a workflow."""
@@ -222,7 +225,9 @@ class RunStates:
             look: Returns the lock by now, with the same ``holder`` if that still has it.
         """
         give_up_at = time.monotonic() + _left(status) * (1 if self._can_ask else 1 - RENEWED)
-        while (self.of(status) == SILENT or not self._can_ask) and time.monotonic() < give_up_at:
+        while time.monotonic() < give_up_at:
+            if self._can_ask and self.of(status) != SILENT:
+                break
             time.sleep(min(POLL_INTERVAL, _left(status) / 20))  # or a short ttl hides its renewals
             latest = look()
             if latest.holder != status.holder:
@@ -256,7 +261,9 @@ def _has_moved(then: WorkflowStatus, now: WorkflowStatus, seconds: float) -> boo
 
 def _left(status: LockSnapshot) -> float:
     """Seconds until the lock expires unless it is renewed; 0.0 if it has no holder."""
-    return (status.holder and status.holder.ttl_left) or 0.0
+    if status.holder is None:
+        return 0.0
+    return status.holder.ttl_left or 0.0
 
 
 def is_alive(run_state: str) -> bool | None:

@@ -167,13 +167,12 @@ def _with_part(
     names = matching_names(app, before.removeprefix("queued:"), in_use).values()
     for status in held:
         name, digest = name_and_digest(status.key)
-        is_short_form = (
-            (not before or name in names)
-            and is_in_queue(status.key) == before.startswith("queued:")
-            and digest.startswith(begin)
-        )
+        has_name = not before or name in names
+        is_same_kind = is_in_queue(status.key) == before.startswith("queued:")
+        is_short_form = has_name and is_same_kind and digest.startswith(begin)
         is_cut_key = status.key.startswith(text) and len(text) > len(status.key) - len(digest)
-        if len(begin) >= SHORTEST_PART and (is_short_form or is_cut_key):
+        is_abbreviation = is_short_form or is_cut_key
+        if is_abbreviation and len(begin) >= SHORTEST_PART:
             yield status.key, None
         else:
             yield from ((status.key, one.task_id) for one in status.holders if _begins(one, typed))
@@ -185,7 +184,8 @@ def _begins(holder: Holder, typed: str) -> bool:
     Without an ellipsis, only UUIDs count: ``order-1`` is another run than ``order-12``.
     """
     start, is_cut, end = strip_quotes(typed).replace("...", "\u2026").partition("\u2026")
-    is_enough = is_cut or (len(start) >= SHORTEST_PART and _UUID.fullmatch(holder.task_id))
+    may_begin_uuid = len(start) >= SHORTEST_PART and _UUID.fullmatch(holder.task_id)
+    is_enough = is_cut or may_begin_uuid
     task_id = escape(holder.task_id)
     return bool(start and is_enough) and task_id.startswith(start) and task_id.endswith(end)
 
@@ -207,9 +207,9 @@ def find_key(locks: Locks, typed: str) -> str:
     message = _candidates(typed, named or _like(typed, with_seats(locks, found)))
     # Exit code 1 if the text names several locks, or looks like the "name:digest" of a free one.
     # Anything else is a usage error, also what begins like a whole key: a valid one returned above.
-    if named or (
-        ":" in strip_quotes(typed, has_end=True) and not typed.startswith(f"{locks.key_prefix}{{")
-    ):
+    is_like_key = typed.startswith(f"{locks.key_prefix}{{")
+    is_like_short_form = ":" in strip_quotes(typed, has_end=True) and not is_like_key
+    if named or is_like_short_form:
         raise command_error(message)
     raise click.UsageError(message)
 
@@ -364,7 +364,8 @@ def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | No
         is_queued = text.startswith("queued:")
         name, _, digest = text.removeprefix("queued:").rpartition(":")
         key = named_lock_key(prefix, name, digest) if len(digest) == 40 and name else ""
-        key = queued_key(key) if key and is_queued else key
+        if key and is_queued:
+            key = queued_key(key)
     if not key or "{" in key.removeprefix(prefix)[1:] or lock_told_by(key, prefix) != key:
         return None
     # The hash tag, such as {7}, follows from the digest. Rebuild the key to check it.

@@ -157,7 +157,8 @@ def why_no_seat(app: Any, status: LockSnapshot, first: Waiter, task_id: str, sec
     if limit == 1 and not any(callable(task.lock_limit) for task in status.tasks):
         return f"{subject} needs the whole lock"
     override = status.limits.limit_override
-    if limit > len(status.seats) or (override and not override.is_ceiling):
+    is_limit_replaced = override and not override.is_ceiling
+    if limit > len(status.seats) or is_limit_replaced:
         return f"{subject} will take a free seat as soon as a worker process is available"
     return f"{subject} has lock_limit={limit}, so it is waiting for more seats to be released"
 

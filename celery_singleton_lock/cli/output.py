@@ -46,10 +46,10 @@ def span(seconds: float) -> str:
     left = max(0, round(seconds))
     parts: list[str] = []
     for unit, length in _UNITS.items():
-        if left >= length or (unit == "s" and not parts):
+        if left >= length:
             parts.append(f"{left // length}{unit}")
             left %= length
-    return " ".join(parts[:2])
+    return " ".join(parts[:2]) or "0s"
 
 
 def precise_span(seconds: float) -> str:
@@ -173,7 +173,8 @@ def describe_overrides(found: Iterable[LockSnapshot], of_task: bool = True) -> l
     for status in found:
         for override in status.overrides:
             what = f"all locks of {shorten(name_and_digest(status.key)[0])}"
-            what = what if override.is_of_task else short(status.key)
+            if not override.is_of_task:
+                what = short(status.key)
             if of_task or not override.is_of_task:
                 lines[what, kind_of(override)] = (
                     f"Override for {what}: {kind_of(override)} "

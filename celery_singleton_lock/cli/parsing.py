@@ -231,7 +231,8 @@ def other_spellings(values: Sequence[Any]) -> Iterator[list[Any]]:
     left = MOST_SPELLED
     for value in values:
         others = _spellings(value) if left > 0 else []
-        left -= bool(others)
+        if others:
+            left -= 1
         choices.append([value, *others])
     # Skip the first combination: it is the arguments as they were given.
     yield from itertools.islice(map(list, itertools.product(*choices)), 1, None)

@@ -137,7 +137,8 @@ def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
 def _may_run(holder: Holder, setups: dict[str, Setup] | None) -> bool:
     """Whether this holder runs, or may start although its lock is paused."""
     is_stopped = "pauses_hand_overs" in (setups or {}).get(holder.worker, {})
-    return holder.state == "held" or (holder.state == "handed_over" and not is_stopped)
+    may_start = holder.state == "handed_over" and not is_stopped
+    return holder.state == "held" or may_start
 
 
 def _still_paused(locks: Locks, name: str) -> Iterator[str]:

@@ -101,7 +101,7 @@ class Queues:
     def search_unacked(self, texts: Iterable[str]) -> dict[str, bool]:
         """The texts that an unacknowledged message has, each with whether that is in a backlog."""
         missing = set(texts)
-        found = dict[str, bool]()
+        found: dict[str, bool] = {}
         with connected(self._app) as connection:
             if not _is_redis(connection):
                 return {}

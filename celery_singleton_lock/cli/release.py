@@ -146,7 +146,8 @@ def _workflow_may_be_active(
     text = run_states.describe(status)
     cause = why_no_remote_control(ctx.obj.app)
     if is_alive(run_states.of(status)) is False:
-        if not (may_wait and cause) or (status.workflow and status.workflow.queued):
+        has_queued_step = status.workflow and status.workflow.queued
+        if not may_wait or not cause or has_queued_step:
             return False, text
         if _watch(ctx, run_states, status, f"Cannot ask the workers, because {cause}") != RUNS:
             return False, text
@@ -177,7 +178,8 @@ def _may_still_run(
     run_states = RunStates(app, [status], seconds)
     run_state = run_states.of(status)
     cause = why_no_remote_control(app) if holder.task_id else ""
-    if (run_state == SILENT or cause) and may_wait:
+    has_no_answer = run_state == SILENT or cause
+    if has_no_answer and may_wait:
         fact = "cannot be asked" if cause else "is not responding"
         because = f", because {cause}" if cause else ""
         run_state = _watch(ctx, run_states, status, f"{escape(holder.worker)} {fact}{because}")

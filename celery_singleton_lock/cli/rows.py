@@ -76,15 +76,22 @@ def rate_cells(status: LockSnapshot) -> tuple[str, str]:
     use = status.tightest_rate
     if use is None:
         return "-", "-"
-    when = f"in {precise_span(use.next_in)}" if use.next_in else "-" if status.is_full else "now"
-    return f"{use.used} of {use.rate}", "-" if status.pause else when
+    used = f"{use.used} of {use.rate}"
+    if status.pause:
+        return used, "-"
+    if use.next_in:
+        return used, f"in {precise_span(use.next_in)}"
+    return used, "-" if status.is_full else "now"
 
 
 def _state_label(status: LockSnapshot, states: RunStates) -> str:
     """The lock's state in a word, and "paused" as a second one if it has a holder and a pause."""
     if status.holder is None:
-        idle = "limited" if is_wildcard(status.key) else "free"
-        return "paused" if status.pause else "rate limited" if status.is_rate_limited else idle
+        if status.pause:
+            return "paused"
+        if status.is_rate_limited:
+            return "rate limited"
+        return "limited" if is_wildcard(status.key) else "free"
     state = _SHOWN_STATES.get(states.of(status)) or (status.holder.state or "").replace("_", " ")
     if status.workflow:
         state = "workflow" + _WORKFLOW_SUFFIXES.get(states.of(status), "")

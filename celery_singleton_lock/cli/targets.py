@@ -168,7 +168,9 @@ def _with_arguments(call: _Call, arguments: Sequence[str]) -> _Call:
     for argument in arguments:
         name, is_named, value = argument.partition("=")
         name = name.strip()
-        if is_named and (name in parameters or (takes_any and name.isidentifier())):
+        is_extra_keyword = takes_any and name.isidentifier()
+        is_accepted = name in parameters or is_extra_keyword
+        if is_named and is_accepted:
             named[name] = parse_value(value.strip())
         else:
             positional.append(parse_value(argument))
@@ -228,7 +230,8 @@ def _key_with_headers(found: Lock, headers: dict[str, str]) -> str:
         names = found._options.lock_headers
         options = " ".join(f"--header {header}=VALUE" for header in names)
         text = f"The lock {name} depends on message headers. Pass these, and no others: {options}"
-        text = text if names else f"No header is part of the lock {name}. Remove --header"
+        if not names:
+            text = f"No header is part of the lock {name}. Remove --header"
         raise click.UsageError(escape(text)) from error
     return found.key
 

@@ -147,7 +147,9 @@ class LockAdmin(admin.ModelAdmin):
     def get_list_display(self, request: Any) -> tuple[str, ...]:
         """The columns. Those who may see the arguments get them second: they name the customer."""
         first, *others = self.list_display
-        return (first, *["arguments"] * _may_see_arguments(request), *others)
+        if _may_see_arguments(request):
+            return (first, "arguments", *others)
+        return (first, *others)
 
     def get_changelist(self, request: Any, **_: Any) -> type[_LockList]:  # noqa: ARG002
         """The class that fills the list."""

@@ -43,15 +43,12 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
         for name in names:
             origin = f"{name} of task {options.task_name}"
             check_takes_arguments(getattr(options, name), origin, options.signature)
-        app = task_class.app
-        if names and not (
-            declared_option(task_class, "on_conflict") or own_setting(app, _POLICY_SETTING)
-        ):
+        if names and not _has_chosen_policy(task_class):
             raise ConfigurationError(
                 f"Task {options.task_name} has a callable as its {names[0]}, so it needs "
                 "on_conflict to decide what happens to calls over the limit. Set "
                 'on_conflict="wait" (or "skip" or "fail") on the task, or use the setting '
-                f"{setting_name(app, _POLICY_SETTING)}"
+                f"{setting_name(task_class.app, _POLICY_SETTING)}"
             )
         return self if names else None
 
@@ -119,6 +116,11 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
 
     def after_acquire(self, run: Run) -> None:
         run.headers.pop(TERMS, None)  # a retry gets the terms of its own time
+
+
+def _has_chosen_policy(task_class: Any) -> bool:
+    of_task = declared_option(task_class, "on_conflict")
+    return bool(of_task or own_setting(task_class.app, _POLICY_SETTING))
 
 
 def _checked(value: Any, option: str, options: LockOptions) -> Any:

@@ -157,7 +157,8 @@ def _check_lock_args(options: LockOptions) -> None:
     parameters = options.signature.parameters.values()
     if options.lock_debounce is None or options.lock_args is not None or not parameters:
         return
-    lock_args = f'"{first}"' if (first := first_name(options.signature)) else "()"
+    first = first_name(options.signature)
+    lock_args = f'"{first}"' if first else "()"
     raise ConfigurationError(
         f"Task {options.task_name} has lock_debounce, so it needs lock_args. For example:\n\n"
         f"    lock_debounce={options.lock_debounce:g}, lock_args={lock_args}\n\n"
@@ -204,7 +205,9 @@ def _note_in_background(request: BaseRequest, is_revoked: bool) -> None:
 
     def note() -> None:
         call = _delayed_call(task, key, claimant, delivery.headers)
-        if call and (call.countdown or is_revoked):  # a run that comes again is no new call
+        if call is None:
+            return
+        if call.countdown or is_revoked:  # a run that comes again is no new call
             with locks.refusals("calls are not debounced, so older calls run too").logged(key):
                 locks.store.note_delayed(call, is_revoked)
 
@@ -222,7 +225,8 @@ def _delayed_call(
     """
     generation = read_generation(headers)
     waiting = Waiting.from_headers(headers)
-    if not (generation and headers.get("eta")) or headers.get("retries") or waiting.is_redelivered:
+    is_delayed = generation and headers.get("eta")
+    if not is_delayed or headers.get("retries") or waiting.is_redelivered:
         return None
     if waiting.requeues:
         return DelayedCall(key, task.name, generation, claimant, countdown=0.0)

@@ -281,7 +281,8 @@ def _request_as_call(request: BaseRequest) -> _Call | None:
 def _read_headers(headers: Mapping[str, Any]) -> tuple[int, int, str]:
     """The last three fields of a :class:`_Call`."""
     after = headers.get(AFTER)
-    after = after if isinstance(after, str) and after.isprintable() else ""
+    if not isinstance(after, str) or not after.isprintable():
+        after = ""
     return read_generation(headers), read_generation(headers, CONTINUED_AT), after
 
 

@@ -76,7 +76,8 @@ class InnerLease(StoreLease):
             if request.place is None:
                 return refusal
             answer = store.acquire(request)  # for its place in line
-            answer = answer if answer.is_acquired else refusal._replace(place=answer.place)
+            if not answer.is_acquired:
+                answer = refusal._replace(place=answer.place)
         return answer
 
     def _copy(self, pause: Holder) -> None:

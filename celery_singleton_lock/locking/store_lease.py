@@ -151,7 +151,8 @@ class StoreLease(Lease):
         renewing the lock in the store. While the store does not answer, the lease counts as lost.
         """
         is_forked = self.pid != os.getpid()  # in a forked child, no thread renews the lease
-        if self._state is _State.HELD and (is_forked or self.seems_lost):
+        is_in_doubt = is_forked or self.seems_lost
+        if self._state is _State.HELD and is_in_doubt:
             asked_at = self._clock()
             try:
                 is_ours = self._store.renew(self.key, self._request.owner_token, self.ttl)
@@ -226,8 +227,9 @@ class StoreLease(Lease):
                 f"The lock store {self._store} took longer than the lock's TTL to respond"
             )
         self.fencing_token = answer.holder.fencing_token
-        # One statement, so that nothing comes between the parts: release() may follow any signal.
-        self._holder, self._epoch, self._place = answer.holder, answer.epoch, None
+        self._holder = answer.holder
+        self._epoch = answer.epoch
+        self._place = None
         if self._store.is_shared_between_processes:  # else there is no server to fail over
             self._server = self._store.server_of(self.key)
         self._state = _State.HELD
@@ -263,13 +265,11 @@ class StoreLease(Lease):
         """
         store = self._store
         request = self._request
-        has_dozed = (
-            self._is_drowsy
-            and not request.claimant.task_id
+        may_doze = self._is_drowsy and not request.claimant.task_id
+        if may_doze and self._kept_since:
             # After a restart, the caller has to look whether the lock is orphaned.
-            and (not self._kept_since or store.outlived(self.key, self._kept_since) is None)
-            and store.doze(self.key, request.owner_token, seconds)
-        )
+            may_doze = store.outlived(self.key, self._kept_since) is None
+        has_dozed = may_doze and store.doze(self.key, request.owner_token, seconds)
         self._is_drowsy = not has_dozed
         return has_dozed
 
@@ -395,8 +395,9 @@ class StoreLease(Lease):
             # this state remains, and release() can be called again.
             self._state = _State.RELEASING
         was_held = before in (_State.HELD, _State.LOST)
+        release = self.give_back or self._store.release
         try:
-            is_freed = (self.give_back or self._store.release)(
+            is_freed = release(
                 self.key,
                 self._request.owner_token,
                 self.at_least_for,

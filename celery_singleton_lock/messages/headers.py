@@ -302,7 +302,9 @@ def read_generation(headers: Mapping[str, Any], header: str = GENERATION) -> int
 def read_reserved_key(headers: Mapping[str, Any] | None, header: str = RESERVED) -> str | None:
     """The key that was reserved for the run of a message with these headers, if there is one."""
     key = (headers or {}).get(header)
-    if key is None or (isinstance(key, str) and 0 < len(key) <= _LONGEST_KEY):
+    if key is None:
+        return None
+    if isinstance(key, str) and 0 < len(key) <= _LONGEST_KEY:
         return key
     _log_unreadable(header)
     return None
@@ -333,7 +335,9 @@ def read_pinned_key(headers: Mapping[str, Any] | None, lock_name: str) -> str | 
 def read_lock_key(headers: Mapping[str, Any], header: str, lock_name: str) -> str | None:
     """The key in this header, if it is there and is one of a lock with this name."""
     key = headers.get(header)
-    if key is None or (isinstance(key, str) and matches_lock_name(key, lock_name)):
+    if key is None:
+        return None
+    if isinstance(key, str) and matches_lock_name(key, lock_name):
         return key
     _log_unreadable(header)
     return None

@@ -41,8 +41,9 @@ def read_duration(text: str) -> float | None:
     if not parts or _SPAN.sub("", text):
         return None
     # A number without a unit has to stand alone, because "1,000" and "1h 30" are ambiguous.
-    spans = [float(n) * _unit(unit or ("s" if len(parts) == 1 else "")) for n, unit in parts]
-    return None if math.isnan(seconds := sum(spans)) else seconds
+    default_unit = "s" if len(parts) == 1 else ""
+    seconds = sum(float(number) * _unit(unit or default_unit) for number, unit in parts)
+    return None if math.isnan(seconds) else seconds
 
 
 def _unit(name: str) -> float:
@@ -81,7 +82,8 @@ def parse_rates(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Ra
     """A user's ``lock_rate``, checked, the shortest period first. ``origin`` names it in errors."""
     is_several = isinstance(value, (tuple, list)) and not isinstance(value, Rate)
     several = value if is_several else (value,)
-    if not (several or may_be_empty) or len(several) > MOST_RATES:
+    is_missing = not several and not may_be_empty
+    if is_missing or len(several) > MOST_RATES:
         raise ConfigurationError(f"{origin} must have 1 to {MOST_RATES} rates, not {len(several)}")
     if len(several) > 1 and not all(isinstance(item, (str, Rate)) for item in several):
         # (100, 60) surely does not mean 100 a second and 60 a second.
@@ -93,8 +95,10 @@ def parse_rates(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Ra
 def _parse_rate(value: Any, origin: str) -> Rate:
     """One rate. As in Celery's ``rate_limit``, a number without a period is for one second."""
     text = f"{value.starts}/{value.period:f}s" if isinstance(value, Rate) else value
-    text = short_repr(text) if type(text) is int else text  # str() refuses a huge one
-    text = str(text) if isinstance(text, (int, float)) else text
+    if type(text) is int:  # str() refuses a huge one
+        text = short_repr(text)
+    if isinstance(text, (int, float)):
+        text = str(text)
     found = _RATE.fullmatch(strip_quotes(text)) if isinstance(text, str) else None
     if not found or math.isnan(unit := _unit(found[3] or "s")):
         raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {short_repr(value)}")

@@ -88,7 +88,12 @@ class LockOptions:
         """The limit and rates of all calls. For a callable, it has one seat, or no rates."""
         limit = self.lock_limit
         rate = self.lock_rate
-        seats = 1 if callable(limit) else 0 if limit == 1 else int(min(limit, UNLIMITED))
+        if callable(limit):
+            seats = 1  # each call has its own number
+        elif limit == 1:
+            seats = 0  # the whole lock
+        else:
+            seats = int(min(limit, UNLIMITED))
         if rate is None or callable(rate):
             return Terms(seats, None if rate is None else ())
         return Terms(seats, parse_rates(rate, f"lock_rate of task {self.task_name}"))
@@ -178,7 +183,9 @@ class LockOptions:
         ``key`` is the lock key if it was derived from these arguments, else empty. It may contain
         the digest already, which saves time.
         """
-        flags = UNSTORED * is_result_ignored + UNSURE * may_expire
+        flags = UNSTORED if is_result_ignored else ""
+        if may_expire:
+            flags += UNSURE
         if self.policy.interrupts:  # a newer call replaces any call of its task, but of no other
             return flags + blake2b(self.task_name.encode(), digest_size=20).hexdigest()
         if not self.compares_calls:
@@ -327,10 +334,12 @@ def parse_seconds(value: Any, origin: str, may_be_zero: bool) -> float | None:
     if value is None:
         return None
     number: Any = value.total_seconds() if isinstance(value, timedelta) else value
-    number = read_duration(number) if isinstance(number, str) else number
+    if isinstance(number, str):
+        number = read_duration(number)
     is_number = isinstance(number, (int, float)) and not isinstance(number, bool)
     is_in_range = is_number and 0 <= number < math.inf
-    if not is_in_range or (number == 0 and not may_be_zero):
+    is_forbidden_zero = is_in_range and number == 0 and not may_be_zero
+    if not is_in_range or is_forbidden_zero:
         least = "(0 or more)" if may_be_zero else "greater than 0"
         raise ConfigurationError(
             f"{origin} must be a number of seconds {least}, a timedelta, or a duration such as "

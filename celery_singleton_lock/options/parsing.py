@@ -315,7 +315,8 @@ class _Reader:
         setting. ``None`` is the value if unset.
         """
         value = declared_option(self._task_class, attribute)
-        value = self._defaults.get(attribute) if value is None else value
+        if value is None:
+            value = self._defaults.get(attribute)
         if value is not None and value is not own_attribute(self._task_class, attribute):
             return value, f"{attribute} of task {self._task_class.name}"
         if setting := ATTRIBUTES[attribute]:
@@ -324,7 +325,9 @@ class _Reader:
 
     def lock_name(self) -> str | None:
         value, origin = self.read("lock_name")
-        if value is None or (isinstance(value, str) and value):
+        if value is None:
+            return None
+        if isinstance(value, str) and value:
             return value
         raise ConfigurationError(f"{origin} must be a non-empty string, not {short_repr(value)}")
 
@@ -358,7 +361,8 @@ class _Reader:
         if callable(value):
             check_takes_no_self(value, origin, "the conflict")
         name = as_choice(value)
-        if name is None or callable(name) or (isinstance(name, str) and name in POLICIES):
+        is_policy = isinstance(name, str) and name in POLICIES
+        if name is None or callable(name) or is_policy:
             return name  # type: ignore[no-any-return]
         raise ConfigurationError(
             f"{origin} must be one of {listed_policies()}, or a callable that returns one of "

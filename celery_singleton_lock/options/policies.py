@@ -296,7 +296,8 @@ def decide(policy: Policy, conflict: Conflict, is_late_duplicate: bool = False) 
     """
     if conflict.is_superseded:
         return Superseded()
-    has_to_wait = conflict.is_with_itself or (conflict.is_paused and not conflict.is_eager)
+    waits_for_pause = conflict.is_paused and not conflict.is_eager
+    has_to_wait = conflict.is_with_itself or waits_for_pause
     outcome = Requeue(conflict.delay) if has_to_wait else policy.decide(conflict)
     is_exempt = policy.drops_duplicates and conflict.was_let_in_before and not is_late_duplicate
     must_not_end = conflict.was_under_way or is_exempt
@@ -305,7 +306,8 @@ def decide(policy: Policy, conflict: Conflict, is_late_duplicate: bool = False) 
     if conflict.waited >= conflict.longest_wait and not has_to_wait:
         # For tests. It also ends a retry and a "rerun" call, whose waiting has no other limit.
         return _waited_too_long(conflict) if isinstance(outcome, Requeue) else outcome
-    if not isinstance(outcome, Requeue) or (conflict.can_requeue and not conflict.is_eager):
+    can_requeue = conflict.can_requeue and not conflict.is_eager
+    if not isinstance(outcome, Requeue) or can_requeue:
         return outcome
     if not conflict.is_eager:
         # The release wakes the run, so it need not look again soon. Only a lock_wait_timeout that

@@ -81,6 +81,8 @@ def arguments_as_sent(task: Any, args: Any, kwargs: Any, serializer: str | None 
     if serializer != "pickle":
         args, kwargs = plain_arguments(task, args, kwargs)
     options = task._singleton_own_options
-    if options is None or not (callable(options.lock_args) or options.terms_per_call):
+    if options is None:
+        return args, kwargs
+    if not callable(options.lock_args) and not options.terms_per_call:
         return args, kwargs  # they have the same lock key before and after they are sent
     return as_received(args, kwargs, serializer)

@@ -90,7 +90,8 @@ class Call(NamedTuple):
         arguments_key = key
         if options.lock_headers:
             key = key_with_headers(key, options.header_values(headers))
-            key = "" if options.lacks_headers(headers) else key
+            if options.lacks_headers(headers):
+                key = ""
         return cls(options, key, args, kwargs, arguments_key=arguments_key)
 
     def final_key(self, headers: Any) -> str:
@@ -140,14 +141,11 @@ class PublishHooks:
 
 def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     """Whether the caller would derive the lock key only to check a call that surely has one."""
-    is_for_the_worker = not (
-        options.lock_scope in DEDUPLICATING_SCOPES or options.hooks(PublishHooks)
-    )
-    is_well_formed = type(args) in (tuple, list) and type(kwargs) is dict
-    if (
-        not (is_for_the_worker and is_well_formed and options.lock_args is None)
-        or options.lock_headers
-    ):
+    if options.lock_scope in DEDUPLICATING_SCOPES or options.hooks(PublishHooks):
+        return False  # the caller itself uses the key
+    if options.lock_args is not None or options.lock_headers:
+        return False
+    if type(args) not in (tuple, list) or type(kwargs) is not dict:
         return False
     if "__type__" in kwargs:  # Celery's JSON may take these keywords for one typed value
         return False

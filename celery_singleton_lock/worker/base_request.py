@@ -207,7 +207,8 @@ class BaseRequest(ReportingRequest):
         reserved = read_reserved_key(delivery.headers)
         has_place = Waiting.from_headers(delivery.headers).place > 0
         joins_line = options.on_conflict == "wait" and not self.may_have_its_lock
-        may_be_parked = delivery.key and delivery.can_be_parked and (has_place or joins_line)
+        will_wait = has_place or joins_line
+        may_be_parked = delivery.key and delivery.can_be_parked and will_wait
         if not may_be_parked:
             locks.store.hold(claim.key, claim.owner_token, options.lock_reservation_ttl)
         elif reserved and lock_of_call(reserved):

@@ -76,7 +76,8 @@ class DeckVisit:
         was_killed = isinstance(error, (WorkerLostError, TimeLimitExceeded, SystemExit))
         # With new headers, it has found an outage, and needs a new owner token.
         has_returned = isinstance(error, RedeliverLocally) and not error.new_headers
-        if not ((was_killed or has_returned) and self._locks.shared.deck.is_unused(self.ticket)):
+        has_left_child = was_killed or has_returned
+        if not has_left_child or not self._locks.shared.deck.is_unused(self.ticket):
             return False
         state.active_requests.discard(request)
         request.time_start = None

@@ -54,7 +54,8 @@ class _Sender:
     def _on_refused(self, sender: Any, event: LockEvent, **_: Any) -> None:
         holder = event.holder.task_id if event.holder else None
         limit = getattr(sender, "lock_limit", None) or 1  # the app sends for a manual lock
-        limit = limit if isinstance(limit, int) else None  # a callable, or math.inf
+        if not isinstance(limit, int):  # a callable, or math.inf
+            limit = None
         fields = {"outcome": event.outcome, "holder": holder, "limit": limit}
         if event.holder and event.holder.state == "rate_limited":
             fields.update(holder=None, rate=event.holder.worker)

@@ -136,7 +136,8 @@ class RevokeRecord:
 
     def apply(self, request: BaseRequest) -> None:
         """If a call is revoked, tell Celery, which then drops it as it does any other."""
-        if (self._large.revoked_at or self._small.revoked_at) and self.covers(request):
+        has_revokes = self._large.revoked_at or self._small.revoked_at
+        if has_revokes and self.covers(request):
             worker_state.revoked.add(request.id)
 
     def covers(self, request: BaseRequest) -> bool:

@@ -210,7 +210,8 @@ def on_missing_time_limits(
     ]
     if not endless:
         return
-    fact = f"No time limit applies to {(names or _names)(endless)}"
+    names = names or _names
+    fact = f"No time limit applies to {names(endless)}"
     if pool.has_time_limit:
         yield (
             f"{fact}, so a task that hangs would hold its lock forever. Set task_time_limit, or "

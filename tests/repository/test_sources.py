@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import ast
+from graphlib import TopologicalSorter
+
+import grimp
+import pytest
 
 from pages import ROOT
 
@@ -74,3 +78,53 @@ def test_the_core_does_not_refer_to_a_feature_by_name():
 
     assert len(features) > 1
     assert found == set()
+
+
+def test_no_imports_run_in_a_circle_even_for_annotations():
+    graph = grimp.build_graph("celery_singleton_lock", cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+
+    in_order = list(TopologicalSorter(imports).static_order())  # its error names the circle
+
+    assert len(in_order) == len(MODULES)
+
+
+def assigns_unrelated_values(node):
+    """``a, b = x, y``, but not the swap ``old, self.value = self.value, new``."""
+    match node:
+        case ast.Assign([ast.Tuple([_, replaced])], ast.Tuple([taken, _])):
+            return ast.unparse(replaced) != ast.unparse(taken)
+        case ast.Assign([ast.Tuple()], ast.Tuple()):
+            return True
+    return False
+
+
+def mixes_and_with_or(node):
+    return isinstance(node, ast.BoolOp) and any(isinstance(v, ast.BoolOp) for v in node.values)
+
+
+def suppresses_any_error(node):
+    """Ruff's rule BLE001 sees only ``except``."""
+    match node:
+        case ast.Call(ast.Name("suppress"), errors):
+            return any(ast.unparse(error) in ("Exception", "BaseException") for error in errors)
+    return False
+
+
+def is_explained(path, node):
+    line_above = path.read_text("utf-8").splitlines()[node.lineno - 2]
+    return line_above.strip().startswith("# One statement, so that")
+
+
+@pytest.mark.parametrize(
+    "breaks_rule", [assigns_unrelated_values, mixes_and_with_or, suppresses_any_error]
+)
+def test_no_statement(breaks_rule):
+    found = [
+        f"{path}:{node.lineno}"
+        for path, tree in MODULES.items()
+        for node in ast.walk(tree)
+        if breaks_rule(node) and not is_explained(path, node)
+    ]
+
+    assert found == []

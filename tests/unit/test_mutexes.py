@@ -18,7 +18,9 @@ import celery_singleton_lock
 from celery_singleton_lock import LockEvent, forks, lock, lock_acquired, lock_refused, prometheus
 from celery_singleton_lock.app.background import BackgroundJobs
 from celery_singleton_lock.app.hangs import Hangs
+from celery_singleton_lock.app.hooks import LockKeys
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.app.manual_wait import AsyncWait
 from celery_singleton_lock.app.shared_memory import SharedMemory
 from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.features.workflow.ends import UnsentEnds
@@ -40,6 +42,7 @@ from celery_singleton_lock.locking.stores.workflows import Report, Workflow
 from celery_singleton_lock.locking.threads import Threads
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import SignalSafeEvent
+from celery_singleton_lock.worker.brokers.redis_restore import EarlyRestore
 from celery_singleton_lock.worker.brokers.sqs import SQS, Attributes
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.reporter import WaitReporter
@@ -317,10 +320,45 @@ def keeping_an_end():
     return prepare
 
 
+def asking_for_a_coroutine():
+    app = Celery("waits", set_as_current=False, broker="memory://")
+    app.conf.task_always_eager = True
+
+    def prepare():
+        lease = StoreLease(MemoryStore(), LockRequest(KEY, "us", 10.0, US))
+        wait = AsyncWait(app, None, AppLocks.of(app), LockKeys(KEY, KEY), lambda: lease, 0.0)
+        return wait.block, wait
+
+    return prepare
+
+
+def listing_waiting_messages():
+    class Unconnected(EarlyRestore):
+        def connect(self):
+            pass
+
+        def _run(self):
+            pass
+
+        def _update(self, new, gone):
+            pass
+
+    restore = Unconnected(None)
+    request = SimpleNamespace(message=SimpleNamespace(delivery_tag="tag"), delivery_info={})
+
+    def operation():
+        restore.note_received(request)
+        restore._write(renews_all=True)
+        restore.forget(request)
+
+    return lambda: (operation, restore)
+
+
 #: Where a mutex is, and what takes it.
 OPERATIONS = {
     ("app/hangs.py", "_mutex"): probing,
     ("app/background.py", "_starting"): running_in_background,
+    ("app/manual_wait.py", "_mutex"): asking_for_a_coroutine,
     ("forks.py", "_mutex"): blocking_forks,
     ("worker/waiting/wakeups.py", "_mutex"): waking,
     ("manual_lock.py", "_leaving"): locking_manually,
@@ -334,6 +372,8 @@ OPERATIONS = {
     ("locking/threads.py", "_mutex"): submitting,
     ("prometheus.py", "_counting"): counting,
     ("body/abort.py", "_mutex"): aborting,
+    ("worker/brokers/redis_restore.py", "_mutex"): listing_waiting_messages,
+    ("worker/brokers/redis_restore.py", "_writing"): listing_waiting_messages,
     ("worker/brokers/sqs.py", "_mutex"): handing_back,
     ("worker/waiting/dozes.py", "_mutex"): dozing,
     ("worker/waiting/reporter.py", "_mutex"): reporting,

@@ -63,7 +63,7 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
     search = Search(app, run)
     answer = search.answer() or search.answer_to_prefix()
     is_known = answer is not None
-    if not (is_known or meant) and matching_names(app, typed, (), any_part=True):
+    if not is_known and not meant and matching_names(app, typed, (), any_part=True):
         # Only now, because the beginning of a task id may be part of a name too.
         locks, paused, meant = _locks_named(app, task_id, any_part=True)
         if locks or paused:
@@ -112,9 +112,11 @@ def _locks_named(
     }
     meant = matching_names(app, typed, {*in_use, *tasks}, any_part)
     names = set(meant.values())
-    name = (
-        names.pop() if len(names) == 1 else find_lock_name(app, text) if pauses or tasks else None
-    )
+    name = None
+    if len(names) == 1:
+        name = names.pop()
+    elif pauses or tasks:
+        name = find_lock_name(app, text)
     paused = next((task_pause for task_pause in pauses if task_pause.lock_name == name), None)
     if name:
         named = [status for status in found if name_and_digest(status.key)[0] == name]

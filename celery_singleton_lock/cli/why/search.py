@@ -200,12 +200,14 @@ class Search:
         run_state = run_states.of(status)
         flow = status.workflow
         text = has_lock(status, who, seconds, run_states.describe(status))
-        fetched = self._fetched() if who.state in ("reserved", "kept") else None
+        is_expected = who.state in ("reserved", "kept")
+        may_be_redelivered = run_state in (DEAD, SILENT) and not flow
+        fetched = self._fetched() if is_expected else None
         if fetched:
             if parked := self._if_parked(fetched):
                 return parked
             text = with_details(text, fetched.text)
-        elif who.state in ("reserved", "kept") or (run_state in (DEAD, SILENT) and not flow):
+        elif is_expected or may_be_redelivered:
             text = with_details(text, self._on_message(status))
         # Only this holder's worker was asked, so nothing is known about the other seats.
         own_seat = status._replace(seats=[seat for seat in status.seats if seat.holder == who])
@@ -275,7 +277,7 @@ class Search:
         if message.state == "active" and message.about.get("name") in _task_names(self._app):
             check = remedy("To see where its worker stores locks", singleton_command("doctor"))
             text = with_details(text, "It holds no lock in this lock store", check)
-        if status and (status.holder or status.pause or status.is_rate_limited):
+        if status and _is_blocked(status):
             is_led = self._run.has_ancestor_in(status.holders, message.worker)
             text = with_details(
                 text,
@@ -366,3 +368,7 @@ class Search:
 
 def _task_names(app: Any) -> list[str]:
     return [task.name for task in tasks_that_lock(app)]
+
+
+def _is_blocked(status: LockSnapshot) -> bool:
+    return bool(status.holder or status.pause or status.is_rate_limited)

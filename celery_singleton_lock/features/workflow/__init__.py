@@ -71,7 +71,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
             return None
         if options.lock_args is None and options.signature.parameters:
             first = first_name(options.signature)
-            advice = f' With lock_args="{first}", there is one lock per {first}.' * bool(first)
+            advice = f' With lock_args="{first}", there is one lock per {first}.' if first else ""
             raise ConfigurationError(
                 f"Task {options.task_name} has lock_scope='workflow', so it needs lock_args. For "
                 "example:\n\n"

@@ -199,7 +199,8 @@ class Member:
         """Act on the store's answer to the first of these reports."""
         if answer.state == "lost" and self._is_in_body_process and self._report.step:
             with self._mutex:  # the store may have lost its data, or have been down for long
-                answer = answer if self.is_over else self.start(self._report.again_for)
+                if not self.is_over:
+                    answer = self.start(self._report.again_for)
         elif answer.state != "lost":
             self._confirmed_at = asked_at
             self.published[: sum(len(report.published) for report in reports)] = []
@@ -217,7 +218,8 @@ class Member:
 
     def _note_loss(self) -> None:
         """A first run has a lease of its own for this."""
-        if self.is_over or not (self._is_in_body_process and self._report.step):
+        is_step_here = self._is_in_body_process and self._report.step
+        if self.is_over or not is_step_here:
             return
         if self.abort and self.workflow.aborts:
             self.abort.fire()

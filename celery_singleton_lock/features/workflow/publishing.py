@@ -107,7 +107,8 @@ def _with_same_lock(
 def _count(sender: str, body: Any, headers: Mapping[str, Any], **_: Any) -> None:
     """Celery's signal: the broker has taken a message, so the workflow has to wait for it."""
     call = body if isinstance(body, Mapping) else headers
-    if not (headers and headers.get(HEADER)) or _is_next_poll(sender, call):
+    is_step = headers and headers.get(HEADER)
+    if not is_step or _is_next_poll(sender, call):
         return
     step, *workflows = headers[HEADER]
     tokens = [Workflow._make(flow).owner_token for flow in workflows]

@@ -109,7 +109,7 @@ def _unless_batched(
         result, has_used_it = _watching_handler(
             consumer, partial(strategy, message, *args, **kwargs)
         )
-        uses_pool |= has_used_it
+        uses_pool = uses_pool or has_used_it
         if not uses_pool and message.headers and message.headers.get(HEADER):
             if request := received(message.headers.get("id")):
                 request.stop_waiting()

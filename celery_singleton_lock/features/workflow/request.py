@@ -116,7 +116,8 @@ class StepRequest(SingletonRequest):
     # --- it ends ---
 
     def reject(self, requeue: bool = False) -> None:
-        self._was_requeued |= requeue and not self.acknowledged
+        if requeue and not self.acknowledged:
+            self._was_requeued = True
         super().reject(requeue)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
@@ -128,7 +129,7 @@ class StepRequest(SingletonRequest):
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         error = raised_error(exc_info)
         is_from_child = bool(kwargs.get("return_ok"))
-        is_of_body = is_from_child and not (exc_info.internal or isinstance(error, Reject))
+        is_of_body = is_from_child and not exc_info.internal and not isinstance(error, Reject)
         if is_of_body or isinstance(error, (Ignore, Retry)):  # its process has ended the step
             return super().on_failure(exc_info, *args, **kwargs)
         with self._ending(is_killed=not is_from_child):
@@ -169,7 +170,8 @@ class StepRequest(SingletonRequest):
     @contextmanager
     def _ending(self, is_killed: bool, may_survive: bool = False) -> Iterator[None]:
         """End the step after this block, with what Celery has published in it."""
-        if self._is_ending or not (self.sent or OF_WORKFLOW in self._owner_token):
+        is_in_workflow = self.sent or OF_WORKFLOW in self._owner_token
+        if self._is_ending or not is_in_workflow:
             yield
             return
         locks = AppLocks.of(self.app)

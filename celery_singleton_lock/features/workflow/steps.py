@@ -178,7 +178,8 @@ class _Step:
 
     def _ask_to_start(self, member: Member) -> Answer:
         is_new = member not in self._asked
-        self._asked += [member] * is_new
+        if is_new:
+            self._asked.append(member)
         again_for = self._redelivery_timeout(member) if self._run.task.acks_late else 0.0
         try:
             return member.start(again_for, self._mark(member))
@@ -253,10 +254,11 @@ class _Step:
                 self._end(member, state, retval)
 
     def _end(self, member: Member, state: str | None, retval: Any) -> None:
+        was_cut_short = state is None and not self._is_unreported_failure()
         if isinstance(retval, Requeued):
             if member in self._asked:
                 member.end_or_log("put_off", member.workflow.patience)
-        elif state == states.REJECTED or (state is None and not self._is_unreported_failure()):
+        elif state == states.REJECTED or was_cut_short:
             member.end_or_log("put_off", self._redelivery_timeout(member))
         elif not (self._is_poll and state == states.RETRY):
             mark = self._mark(member) if self._is_done(state, retval) else None
@@ -276,4 +278,4 @@ class _Step:
         """
         is_in_child = hasattr(current_process(), "index")  # its pool reports the error
         is_error = isinstance(sys.exc_info()[1], (Exception, SystemExit))  # not a killed greenlet
-        return is_error and not (is_in_child or self._run.task.acks_late)
+        return is_error and not is_in_child and not self._run.task.acks_late

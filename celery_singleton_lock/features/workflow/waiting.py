@@ -85,7 +85,7 @@ class Waits:
     def poll(self) -> None:
         """Report the workflows that are due."""
         now = time.monotonic()
-        fronts = dict[Backlog, int]()
+        fronts: dict[Backlog, int] = {}
         self._not_before = {item: at for item, at in self._not_before.items() if at > now}
         due = _drained(self._passing)
         held: dict[Backlog, set[Workflow]] = defaultdict(set)

@@ -105,7 +105,8 @@ class Refusals:
             pause = now - trouble.last_at
             is_same = not trouble.failing.isdisjoint(subjects)
             others_fail = bool(trouble.failing) and pause < LASTING
-            if pause > FORGOTTEN_AFTER or (trouble.has_worked and not (is_same or others_fail)):
+            was_over = trouble.has_worked and not is_same and not others_fail
+            if pause > FORGOTTEN_AFTER or was_over:
                 trouble = _Trouble(now)
                 self._troubles[cause] = trouble
             trouble.last_at = now
@@ -114,9 +115,11 @@ class Refusals:
                 trouble.failing.update(subjects)
             # A refusal that is back within moments has to last first. Otherwise work that fails
             # and succeeds in turn, as when memory is nearly full, would warn every time.
-            is_due = (is_refused and pause >= LASTING) or now - trouble.began_at >= LASTING
+            is_fresh_refusal = is_refused and pause >= LASTING
+            is_due = is_fresh_refusal or now - trouble.began_at >= LASTING
             is_new = is_due and not trouble.is_logged
-            trouble.is_logged |= is_due
+            if is_due:
+                trouble.is_logged = True
             return is_new
 
     def note_success(self, *subjects: Hashable) -> None:

@@ -71,7 +71,8 @@ PLAIN = Terms()
 
 def terms_in(owner_token: str) -> Terms:
     """The terms in an owner token."""
-    found = ("." in owner_token or "/" in owner_token) and _TOKEN.fullmatch(owner_token)
+    may_have_terms = "." in owner_token or "/" in owner_token  # faster than the pattern
+    found = may_have_terms and _TOKEN.fullmatch(owner_token)
     if not found:
         return PLAIN
     return Terms(int(found[1] or 0), None if found[2] is None else rates_in(found[2]))

@@ -14,7 +14,8 @@ from .limits import KEY, Room
 @pytest.fixture(params=["", "9."], ids=["alone", "seats"])
 def rated(store, request):
     """Has short runs ask for the lock, and returns the letters of those that started."""
-    if not store.knows_rates or (request.param and not store.knows_limits):
+    lacks_seats = request.param and not store.knows_limits
+    if not store.knows_rates or lacks_seats:
         pytest.skip("this store does not count starts: its knows_rates is False")
 
     def rated(letters, rates, times=1):
@@ -22,7 +23,8 @@ def rated(store, request):
         for letter in letters:
             owner = f"{request.param}{letter}/{rates}"
             answers = [Room(store).ask(owner, task_id=letter) for _ in range(times)]
-            started += letter * answers[-1].is_acquired
+            if answers[-1].is_acquired:
+                started += letter
             store.release(KEY, owner)
         return started
 

@@ -151,7 +151,8 @@ class Fetcher:
         give_up_at = time.monotonic() + BLOCKS_FOR
 
         def serve(backlog: Backlog) -> bool:
-            if self._jobs.is_stopping or not (backlog in backlogs and is_consumed(backlog.queue)):
+            is_wanted = not self._jobs.is_stopping and backlog in backlogs
+            if not is_wanted or not is_consumed(backlog.queue):
                 self._waiting.pop(backlog, None)
                 return True
             if time.monotonic() > give_up_at:
@@ -241,7 +242,8 @@ class Fetcher:
             return False
         if (load := self._load(backlog, window)) > 1 / count:
             is_next = next(iter(self._waiting)) == backlog
-            if not is_next or (self._large and sum(self._large.values()) + load > 1):
+            is_too_much = self._large and sum(self._large.values()) + load > 1
+            if not is_next or is_too_much:
                 return False
             self._large[backlog] = load
         del self._waiting[backlog]

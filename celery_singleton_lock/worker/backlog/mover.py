@@ -126,7 +126,8 @@ class Mover:
             return False
         most = self.broker.most_backlogs
         has_room = backlog in self._listed or len(self._listed) < (most if is_long else most / 2)
-        has_room &= time.monotonic() >= self._none_new_before
+        if time.monotonic() < self._none_new_before:
+            has_room = False
         if is_long and not has_room:
             self._warn_once(backlog.queue)
         return has_room and len(self.backlogs) < self._most_fetched / 2
@@ -161,7 +162,8 @@ class Mover:
 
     def _move_next(self) -> None:
         """Begin the next move. Calls that come meanwhile go together after it."""
-        if self._is_moving or (self._is_sweeping and self.broker.needs_thread):
+        waits_for_sweep = self._is_sweeping and self.broker.needs_thread
+        if self._is_moving or waits_for_sweep:
             return
         way = next((way for way, calls in self._leaving.items() if calls), None)
         if way is None:

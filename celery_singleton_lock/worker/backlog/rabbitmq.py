@@ -212,11 +212,15 @@ class RabbitMQ(Broker):
         if not any(self._status(name)):
             return []
         channel = self._channel("list")
-        entries = list[Any]()
+        entries: list[Any] = []
         channel.basic_consume(name, callback=entries.append)
         give_up_at = time.monotonic() + LONGEST_PUBLISH
         # Wait until this is the reader whose turn it is, and has been sent all entries.
-        while (status := self._status(name))[0] or not (entries or status[1] == 1):
+        while True:
+            unsent, readers = self._status(name)
+            has_turn = entries or readers == 1
+            if has_turn and not unsent:
+                break
             if time.monotonic() > give_up_at:
                 raise TimeoutError(
                     f"Timed out waiting for another process to finish reading {name}"
@@ -341,7 +345,7 @@ class RabbitMQ(Broker):
 
     def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
         name = backlog_queue_name(backlog)
-        surplus = list[int]()
+        surplus: list[int] = []
         # RabbitMQ cannot be asked for so many bytes, so this guesses how many calls that is.
         if not (count := min(count, self._step.get(backlog, 1), self._status(name)[0])):
             return []
@@ -355,7 +359,7 @@ class RabbitMQ(Broker):
     def _get(self, name: str, count: int) -> Iterator[Any]:
         """Receive up to so many messages of a queue, one at a time."""
         channel = self._channel("take")
-        received = deque[Any]()
+        received: deque[Any] = deque()
         channel.basic_qos(0, count, False)
         tag = channel.basic_consume(name, callback=received.append)
         for _ in range(count):
@@ -391,11 +395,14 @@ class RabbitMQ(Broker):
         arguments = declared.queue_arguments or {}
         # Before 4.3, only a queue can have a timeout. But RabbitMQ does not compare it when a queue
         # is declared again, so workers of release 0.2 can use that backlog all the same.
-        names = (*_INHERITED, *[TIMEOUT_ARGUMENT] * ((3, 12) <= self._version < (4, 3)))
+        names = list(_INHERITED)
+        if (3, 12) <= self._version < (4, 3):
+            names.append(TIMEOUT_ARGUMENT)
         self._inherited[queue] = {name: arguments[name] for name in names if name in arguments}
         # If Celery has not declared the queue, only the app's settings could name its type.
         kind = arguments.get("x-queue-type", "unknown" if declared.no_declare else "classic")
-        return kind in ("classic", "quorum") and not (declared.auto_delete or declared.exclusive)
+        is_temporary = declared.auto_delete or declared.exclusive
+        return kind in ("classic", "quorum") and not is_temporary
 
     def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
         # RabbitMQ shows no message without delivering it. But Celery's loop would do much else

@@ -540,7 +540,7 @@ class Redis(Broker):
 
     def stop_consuming(self) -> None:
         task_consumer = self._consumer.task_consumer
-        late = list[Any]()
+        late: list[Any] = []
         receive = task_consumer.on_message
         task_consumer.on_message = late.append
         try:

@@ -33,7 +33,7 @@ def hand_back_all(mover: Mover, parked: Callable[[], list[Call]], command: str) 
         command: How the user would run ``celery singleton requeue``.
     """
     broker = mover.broker
-    empty = list[str]()
+    empty: list[str] = []
     mover.jobs.stop_within(STOPS_WITHIN)
     broker.stop_consuming()
     mover.hurry()
@@ -68,14 +68,17 @@ def leave_queue(mover: Mover, queue: str, calls: Sequence[Call]) -> None:
 def _hand_back(mover: Mover, calls: Sequence[Call], empty: Collection[str]) -> None:
     """Return calls to the broker, and leave work in those of their queues that are ``empty``."""
     broker = mover.broker
-    sent = list[Call]()
-    handed_back = list[Call]()
+    sent: list[Call] = []
+    handed_back: list[Call] = []
     for call in calls:
         # A new message has the call's place, and is in its queue. But it takes longer to send, and
         # goes to the end of that queue.
         is_worth_it = len(calls) <= RETURNED_AT_STOP or fetched_from(call.message)
         is_sent = broker.hands_back_as_it_came and is_worth_it and call.backlog.queue in empty
-        (sent if is_sent else handed_back).append(call)
+        if is_sent:
+            sent.append(call)
+        else:
+            handed_back.append(call)
     broker.hand_back(handed_back)
     mover.move(sent, "queue")
     if mover.jobs.is_stopping:

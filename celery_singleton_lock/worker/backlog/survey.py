@@ -45,9 +45,9 @@ def waiting_in_backlogs(
     app: Any, queues: Iterable[str] = (), key: str = "", more_urgent_than: float = -math.inf
 ) -> Counter[str]:
     """Lock key → how many calls its backlogs have. Empty if the broker does not answer."""
-    found = Counter[str]()
+    found: Counter[str] = Counter()
     is_shared = AppLocks.of(app).store.is_shared_between_processes
-    if is_broker_spared(app) or not (is_shared and has_broker(app)):
+    if is_broker_spared(app) or not is_shared or not has_broker(app):
         return found
     try:
         with impatient_connection(app) as connection:

@@ -110,7 +110,7 @@ def body_size(message: Any) -> int:
 
 def first_step(calls: Iterable[Call], most: int = MOVED_AT_ONCE) -> list[Call]:
     """As many of the first calls as can be moved in one step."""
-    step = list[Call]()
+    step: list[Call] = []
     size = 0
     for call in islice(calls, most):
         step.append(call)
@@ -198,7 +198,7 @@ class Broker:
         self, backlog: Backlog, calls: Iterable[Call], put_back: Callable[[Call], None]
     ) -> list[Call]:
         """Keep the first of the calls that were taken, if they are far larger than expected."""
-        kept = list[Call]()
+        kept: list[Call] = []
         size = 0
         for call in calls:
             if size > 4 * BYTES_AT_ONCE:

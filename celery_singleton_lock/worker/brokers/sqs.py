@@ -239,7 +239,8 @@ class SQS(Broker):
         if options is None or HEADER in headers:  # an older release has requeued it
             return False
         is_debounced = options.policy.needs_delayed_calls and headers.get("eta")
-        return bool(is_debounced or (options.policy.interrupts and task.acks_late))
+        can_be_interrupted = options.policy.interrupts and task.acks_late
+        return bool(is_debounced or can_be_interrupted)
 
     def on_request(self, request: BaseRequest) -> None:
         if entry := self._in_flight.get(id(request.message)):
@@ -419,5 +420,6 @@ def _as_sent(attribute: Mapping[str, Any]) -> dict[str, Any]:
     value = attribute.get("BinaryValue")
     if value is None:
         return {"DataType": kind, "StringValue": attribute["StringValue"]}
-    value = base64.b64decode(value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        value = base64.b64decode(value)
     return {"DataType": kind, "BinaryValue": value}

@@ -53,7 +53,10 @@ class Intake:
         """
         was_raised = not (run.is_fetched or run in self.counted)
         self.counted.discard(run)
-        return goes_to_pool - was_raised
+        change = 1 if goes_to_pool else 0
+        if was_raised:
+            change -= 1
+        return change
 
     def note_blocking(self, key: str) -> None:
         """Note that a run of this lock was parked while the worker did not read on."""

@@ -190,13 +190,14 @@ class Overflow:
         """Where the last run of a line has to go, with ``added`` more runs; ``None`` to stay."""
         mover = self._mover
         is_full = lines.runs.parked + added > self.most
-        is_late = not (is_new or mover.broker.is_sorted) and backlog in mover.backlogs
+        is_late = not is_new and not mover.broker.is_sorted and backlog in mover.backlogs
         longest = LONGEST_LINE_TO_KEEP_ORDER if is_late else LONGEST_LINE
         line = lines.runs.lines[backlog.key]
         is_large = line.size > MOST_BYTES_IN_LINE and not is_late
         is_long = is_large or line.from_queues[backlog.urgency] + added > longest
-        is_flood = not (added or is_late) and lines.intake.takes_for_flood(backlog.key)
-        if (is_long or is_full or is_flood) and mover.takes(backlog, is_long):
+        is_flood = not added and not is_late and lines.intake.takes_for_flood(backlog.key)
+        has_to_leave = is_long or is_full or is_flood
+        if has_to_leave and mover.takes(backlog, is_long):
             return "backlog"
         return "round" if is_full and mover.can_send_back else None
 
@@ -205,9 +206,11 @@ class Overflow:
     ) -> bool:
         """Whether a run can be parked in a full worker, because another one can leave for it."""
         line = lines.runs.line(key or "")
-        if fetched_from(request.message) or (line and place < line[-1].number):
+        is_ahead_of_last = line and place < line[-1].number
+        if fetched_from(request.message) or is_ahead_of_last:
             return True
-        return bool(line or lines.runs.long_lines) and self._mover.can_send_back
+        has_spare_run = bool(line or lines.runs.long_lines)
+        return has_spare_run and self._mover.can_send_back
 
     def trim(self, added: TrackedRun, is_new: bool) -> TrackedRun | None:
         """Shorten a line, now that one more run is parked there.
@@ -355,7 +358,8 @@ class Overflow:
 
     def republish(self, run: TrackedRun) -> bool:
         """Have a run come again with its place, before the broker delivers it again by itself."""
-        if not (can_move(request_of(run)) and (run.is_fetched or self._mover.can_send_back)):
+        has_way_back = run.is_fetched or self._mover.can_send_back
+        if not has_way_back or not can_move(request_of(run)):
             return False
         calls = self._take([run])
         logger.debug(

@@ -97,7 +97,8 @@ class StallCheck:
         try:
             for key, requests in waiting.items():
                 doze = self._dozes.of(key)
-                if doze and not (doze.holder and self._is_suspect(key, doze.holder, requests)):
+                is_suspect = doze and doze.holder and self._is_suspect(key, doze.holder, requests)
+                if doze and not is_suspect:
                     continue
                 holder = self._locks.store.status(key).holder
                 self._refusals.note_success(key)

@@ -66,7 +66,7 @@ class ScriptClient:
     def run_many(self, calls: Sequence[ScriptCall]) -> list[Any]:
         """The answers to these script calls, in their order. One round trip to each server."""
         by_server = defaultdict(list)
-        found = dict[int, Any]()
+        found: dict[int, Any] = {}
         for index, call in enumerate(calls):
             by_server[self._route.server_of(str(call.values[0]))].append(index)
         errors: list[StoreError] = []

@@ -125,8 +125,10 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows, KnowsCalls):
             has_seen_copy = (
                 held is not None and held.has_seen_copy and held.owner_token == owner_token
             )
-            if mark and (mark.is_needed or has_seen_copy or seats_in(owner_token)):
-                self._history.marks[mark.key] = now + mark.seconds
+            if mark:
+                may_have_copy = has_seen_copy or seats_in(owner_token)
+                if mark.is_needed or may_have_copy:
+                    self._history.marks[mark.key] = now + mark.seconds
             if held is None:
                 # The caller may have kept later runs from free seats.
                 self._hand_over.settle_seats(key)

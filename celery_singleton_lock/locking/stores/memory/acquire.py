@@ -128,7 +128,8 @@ class Acquirer:
                 return self._lines.join(request, answer)
             self._lines.count_served(key, is_anybody_queued)
         # Our own lock, from another process: a new execution, which gets a new fencing token.
-        if held is None or may_take_it or (is_ours and held.holder.pid != claimant.pid):
+        is_new_execution = held is not None and is_ours and held.holder.pid != claimant.pid
+        if held is None or may_take_it or is_new_execution:
             held = self._take(held, request, now)
         if held.owner_token != owner_token:
             return self._refusal(held, request, now)
@@ -148,7 +149,8 @@ class Acquirer:
         if own and own.heir and limit and not self._admission.has_room(key, limit, runs=0):
             self._entries.remove(key, own)  # an operator has lowered the limit since the hand-over
             own = None
-        if of_task is None or (own and not own.heir):
+        holds_own_seat = own and not own.heir
+        if of_task is None or holds_own_seat:
             return own
         if of_task.is_kept and not of_task.hold and of_task.is_of_other_call(request.claimant):
             return own  # only a minimum hold keeps that seat, so this call may have another one
@@ -209,7 +211,8 @@ class Acquirer:
         message = ""
         if isinstance(claimant, Attempt):
             message = claimant.message
-            since = now if 0 < claimant.period <= now - since else since
+            if 0 < claimant.period <= now - since:
+                since = now
         holder = as_holder(claimant, since, self._history.next_fencing_token(now))
         new = Entry(
             owner_token,

@@ -70,9 +70,9 @@ class Admission:
         """Whether so many more seats with this limit fit in. The smallest limit of all counts."""
         seats = self._entries.of(key)
         allowed = min([limit, *(seat.limit for seat in seats)])
-        return len(seats) + runs <= (
-            allowed and limit_in_force(allowed, self._override(key, "limit"))
-        )
+        if allowed:
+            allowed = limit_in_force(allowed, self._override(key, "limit"))
+        return len(seats) + runs <= allowed
 
     # --- rates ---
 
@@ -164,7 +164,9 @@ class Admission:
 
     def _override(self, key: str, kind: Kind) -> Override | None:
         """The override of the lock, or else that of its name, with the seconds left."""
-        for override_key in (key, wildcard_of(key)) if self._overrides else ():
+        if not self._overrides:
+            return None
+        for override_key in (key, wildcard_of(key)):
             override, until = self._overrides.get((override_key, kind), (None, 0.0))
             if override and (left := until - self._clock()) > 0:
                 return override._replace(seconds_left=left)

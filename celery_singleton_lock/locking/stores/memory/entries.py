@@ -109,7 +109,8 @@ class Entry:
         if the lock is kept for a run of the same task that is not newer.
         """
         is_kept_for_id = self.is_kept and self.holder.task_id == claimant.task_id != ""
-        if self.heir == owner_token or (is_kept_for_id and not self.is_of_other_call(claimant)):
+        is_kept_for_call = is_kept_for_id and not self.is_of_other_call(claimant)
+        if self.heir == owner_token or is_kept_for_call:
             return True
         return generation is not None and self._follows(generation, now)
 
@@ -171,7 +172,8 @@ class Entries:
             return None
         if held.seats:
             held.seats = [seat for seat in held.seats if seat.expires_at > now]
-        if held.expires_at <= now or (held.owner_token == GUARD and not held.seats):
+        has_lost_all_seats = held.owner_token == GUARD and not held.seats
+        if held.expires_at <= now or has_lost_all_seats:
             del self.by_key[key]
             return None
         return held

@@ -39,8 +39,9 @@ class HandOver:
             return
         ahead, is_anybody_queued = self._lines.next_in_line(key)
         follower = min(followers.values(), key=lambda follower: follower.since, default=None)
-        if follower and not (ahead and ahead.number / 1_000_000 < follower.since):
-            # The number of a place is a time in µs. A follower has no priority.
+        # The number of a place is a time in µs. A follower has no priority.
+        is_line_first = follower and ahead and ahead.number / 1_000_000 < follower.since
+        if follower and not is_line_first:
             del followers[follower.generation.task_name]
             self._entries.by_key[key] = Entry(
                 NOBODY,

@@ -63,7 +63,12 @@ class StandingPlace:
         The last one also says how many more wait behind it, which only their process knows.
         """
         task_id, worker, pid, _ = self.claimant
-        state = "parked" if self.process_name else "awake" if self.is_awake else "queued"
+        if self.process_name:
+            state = "parked"
+        elif self.is_awake:
+            state = "awake"
+        else:
+            state = "queued"
         runs = [ParkedRun(self.number, self.owner_token, task_id, ""), *self.behind]
         waiters = []
         for run in runs:
@@ -159,13 +164,13 @@ class StoredLines:
         is_due = first == math.inf and queued.due_at <= self._clock()
         # 2. It was overtaken MOST_PASSES times, and the other run less often than that.
         passes = served - queued.served
-        has_seen_enough = passes >= MOST_PASSES and (
-            served_then is None or served - served_then < MOST_PASSES
-        )
+        other_has_seen_less = served_then is None or served - served_then < MOST_PASSES
+        has_seen_enough = passes >= MOST_PASSES and other_has_seen_less
         # 3. It was overtaken MOST_PASSES_IN_ALL times.
         is_passed_no_more = passes >= MOST_PASSES_IN_ALL
+        goes_first = is_due or has_seen_enough or is_passed_no_more
         # An earlier run never gives way. Otherwise each of the two would wait for the other.
-        return first > queued.number and (is_due or has_seen_enough or is_passed_no_more)
+        return goes_first and first > queued.number
 
     def _served_at(self, key: str, place: Place) -> int:
         """The line's count of served runs when this run joined; for a new run, the count now."""

@@ -76,7 +76,8 @@ class _Steps:
         if self.stopped:
             return
         if step:
-            has_ended = event == "end" or (event == "put_off" and self.seen.get(step, False))
+            had_ended = event == "put_off" and self.seen.get(step, False)
+            has_ended = event == "end" or had_ended
             self.seen[step] = has_ended
             self.queued.pop(step, None)
             if report.again_for and not has_ended:
@@ -115,7 +116,8 @@ class Workflows:
             if other != report.execution and other in steps.running:
                 steps.met.add(report.mark.key)
                 return self._refuse(flow, "running")
-        if event == "ask" or (event == "start" and steps.stopped):
+        starts_too_late = event == "start" and steps.stopped
+        if event == "ask" or starts_too_late:
             return self._refuse(flow, steps.stopped or "held")
         entry = self._entries.held_by(key, token) or self._entries.held_by(key, f"{token}+")
         is_first_run_on = entry is not None and entry.owner_token == token and event != "leave"
@@ -133,17 +135,22 @@ class Workflows:
         if report.mark and event not in ("end", "leave"):
             steps.executions[report.mark.key] = report.execution
         elif report.mark:
-            has_copy = entry.has_seen_copy or seats_in(token)
-            has_copy = has_copy if event == "leave" else report.mark.key in steps.met
+            if event == "leave":
+                has_copy = entry.has_seen_copy or seats_in(token)
+            else:
+                has_copy = report.mark.key in steps.met
             if report.mark.is_needed or has_copy:
                 self._history.marks[report.mark.key] = now + report.mark.seconds
-        if self._prolong(key, entry, steps, flow.ttl * is_first_run_on, flow.patience):
+        first_run_ttl = flow.ttl if is_first_run_on else 0.0
+        if self._prolong(key, entry, steps, first_run_ttl, flow.patience):
             steps.active_at = now
             until = entry.expires_at + flow.patience
             steps.until = max(steps.until, until) if steps.stopped else until
-            steps.call = (flow.generation, flow.task_name) if flow.generation else steps.call
+            if flow.generation:
+                steps.call = (flow.generation, flow.task_name)
             entry.owner_token = token if is_first_run_on else f"{token}+"
-            entry.hold *= event == "renew"
+            if event != "renew":
+                entry.hold = 0.0
             return Answer(steps.stopped or "held", *numbers)
         keep = max(entry.hold, min_hold_left(flow.min_hold, entry.holder.since, now))
         if keep > 0:
@@ -206,10 +213,12 @@ class Workflows:
         call = steps.call
         if not call and newest and newest[1].fencing_token == entry.holder.fencing_token:
             call = newest[0], task_name  # it has reported nothing yet
-        if steps.stopped or not (call and call[1] == task_name and call[0] < generation):
+        is_older_call = call and call[1] == task_name and call[0] < generation
+        if steps.stopped or not is_older_call:
             return False
         steps.stop("interrupted", self._clock())
-        if not self._prolong(key, entry, steps, ttl * (entry.owner_token == entry.made_for), 0.0):
+        first_run_ttl = ttl if entry.owner_token == entry.made_for else 0.0
+        if not self._prolong(key, entry, steps, first_run_ttl, 0.0):
             self._hand_over.free(key, entry)
         return True
 

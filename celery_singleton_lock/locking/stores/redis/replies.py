@@ -183,7 +183,8 @@ def parse_waiters(name: str, number: int, place: Mapping[str, Any], state: str) 
     runs = place.get("runs") or [{**place, "owner_token": name, "number": number}]
     worker = place["worker"]
     pid = int(place["pid"])
-    state = "parked" if "runs" in place else state
+    if "runs" in place:
+        state = "parked"
     waiters = []
     for run in runs:
         own = int(run["number"])

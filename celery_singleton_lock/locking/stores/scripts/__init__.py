@@ -103,7 +103,8 @@ def build_script(text: str) -> Script:
     args = tuple(name for table, _, name in parameters if table == "ARGV")
     optional = frozenset(name for _, bracket, name in parameters if bracket)
     for names, table, gap in ((keys, "KEYS", "lock"), (args, "ARGV", '""')):
-        lines += [f"local {', '.join(names)} = unpack({table})"] if names else []
+        if names:
+            lines.append(f"local {', '.join(names)} = unpack({table})")
         lines += [f"if {name} == {gap} then {name} = nil end" for name in names if name in optional]
     source = "\n".join([*lines, body])
     return Script(source, _sha(source), keys, args, optional)
