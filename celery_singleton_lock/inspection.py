@@ -19,6 +19,7 @@ from .app.overrides import Overrides, check_can_override, check_lifts_no_rate
 from .app.task_pauses import MARKER, TaskPauses, find_task_pauses, is_lock
 from .errors import ConfigurationError, Holder
 from .escaping import escape, get_logger, short_repr, shorten, strip_quotes
+from .hints import CeleryApp
 from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from .locking.stores.base import LockStatus, Seat, Waiter
 from .locking.stores.limits import Limits, Override
@@ -313,7 +314,7 @@ class Locks:
         return count
 
 
-def locks(app: Any) -> Locks:
+def locks(app: CeleryApp) -> Locks:
     """Return an object to inspect and manage the app's locks, across all workers.
 
     Raises:

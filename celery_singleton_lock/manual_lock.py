@@ -20,6 +20,7 @@ from .app.locks import AppLocks, Hold
 from .app.manual_wait import AsyncCalls, AsyncWait, ManualWait, find_locks
 from .errors import ConfigurationError, Holder, LockHeldError, StoreError
 from .escaping import get_logger, shorten
+from .hints import CeleryApp
 from .locking.inner_lease import InnerLease
 from .locking.keys import key_with_headers
 from .locking.lease import Lease, LeaseView, NestedLease, NullLease
@@ -362,7 +363,7 @@ def acquire_as_run(lock: Lock, task_id: str) -> Lease:
 
 
 def lock(
-    app: Any,
+    app: CeleryApp,
     lock_name: str,
     *args: Any,
     lock_limit: int | str = 1,

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from datetime import datetime, timedelta
+from enum import Enum
 from functools import partial
 from traceback import clear_frames
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Union
 
-from celery import Task
 from celery.exceptions import Ignore
 from celery.result import EagerResult
 from celery.signals import task_postrun
@@ -27,23 +27,28 @@ from .callers.outcomes import is_published_by_canvas
 from .callers.results import (
     Interrupted,
     SingletonEagerResult,
+    SingletonResult,
     Skipped,
     singleton_result,
     skipped_result,
 )
 from .errors import ConfigurationError, Holder, LockHeldError
+from .hints import CeleryTask, PolicyName, ScopeName
 from .locking.lease import Lease
 from .manual_lock import Lock
 from .messages.headers import next_headers
 from .options.lock_options import LockOptions, is_enabled
-from .options.policies import OnConflict
+from .options.policies import Conflict
 from .publishing.calls import arguments_as_sent, check_arguments, check_options, make_call
 from .publishing.in_tests import TIMETABLE
 from .publishing.reservations import needs_no_key, publish, signed
 from .task_setup import NotABase, set_up_consumer, set_up_task
 
+# Written out in the class, mypy would take the callable for a method.
+_OnConflict = Union[PolicyName, Enum, Callable[[Conflict], str]]
 
-class SingletonTask(Task):
+
+class SingletonTask(CeleryTask):
     """A task of which only one instance runs at a time, across all workers.
 
     ::
@@ -76,13 +81,13 @@ class SingletonTask(Task):
     #: ``Conflict`` and returns one of the first four. Required if ``lock_args`` leaves out an
     #: argument. Default: ``singleton_on_conflict``, or ``"skip"``; ``"wait"`` with
     #: ``lock_scope="one_queued_one_running"``.
-    on_conflict: ClassVar[OnConflict | None] = None
+    on_conflict: ClassVar[_OnConflict | None] = None  # type: ignore[assignment]
     #: What the lock covers. ``"one_running"``: one instance runs at a time.
     #: ``"one_queued_one_running"``: likewise, and :meth:`apply_async` does not send a call that
     #: equals a queued one. ``"one_in_total"``: nor one that equals the running one. ``"workflow"``:
     #: the task holds its lock until everything that it sends, such as a chain or a chord, has
     #: finished. Default: ``"one_running"``.
-    lock_scope: ClassVar[str | None] = None
+    lock_scope: ClassVar[ScopeName | Enum | None] = None  # type: ignore[assignment]
     #: Once a call has succeeded, an equal call does not run if the two were due less than this many
     #: seconds apart. It is skipped, or fails with ``on_conflict="fail"``. After a failure, an equal
     #: call does run. Default: no window.
@@ -109,7 +114,7 @@ class SingletonTask(Task):
     #: The order in which waiting calls get the lock: ``"arrival"``, or ``"priority"`` to follow
     #: Celery's ``priority``. Each step of priority counts as an hour of waiting, so no call waits
     #: for ever. ``"priority"`` makes ``"wait"`` the default policy. Default: ``"arrival"``.
-    lock_order: ClassVar[str | None] = None
+    lock_order: ClassVar[Literal["arrival", "priority"] | Enum | None] = None  # type: ignore[assignment]
 
     # Advanced options, which most tasks do not need.
 
@@ -124,7 +129,7 @@ class SingletonTask(Task):
     lock_min_hold_from_start: ClassVar[float | timedelta | str | None] = None
     #: ``"hold"`` keeps the lock between a run and its retry. Default: ``singleton_lock_on_retry``,
     #: ``"release"``.
-    lock_on_retry: ClassVar[str | None] = None
+    lock_on_retry: ClassVar[Literal["release", "hold"] | Enum | None] = None  # type: ignore[assignment]
     #: Seconds after a message is due at which it is considered lost, so that its lock stops waiting
     #: for it. Default: ``singleton_lock_reservation_ttl``, or 3600.
     lock_reservation_ttl: ClassVar[float | timedelta | str | None] = None
@@ -132,7 +137,7 @@ class SingletonTask(Task):
     #: warning, and ``self.lease.check()`` raises. ``"abort"``: it is stopped with
     #: ``LeaseLostError``, as far as the pool allows. Default: ``singleton_on_lease_lost``, or
     #: ``"warn"``.
-    on_lease_lost: ClassVar[str | None] = None
+    on_lease_lost: ClassVar[Literal["warn", "abort"] | Enum | None] = None  # type: ignore[assignment]
 
     # --- The lock: Celery calls these two hooks around each run of the task. ---
 
@@ -208,6 +213,11 @@ class SingletonTask(Task):
         """
         return self.lock(*args, **kwargs).holder()
 
+    if TYPE_CHECKING:
+
+        def delay(self, *args: Any, **kwargs: Any) -> SingletonResult | Any:
+            """Celery's own method, which calls :meth:`apply_async`."""
+
     def apply_async(
         self,
         args: Any = None,
@@ -218,7 +228,7 @@ class SingletonTask(Task):
         link_error: Any = None,
         shadow: str | None = None,
         **options: Any,
-    ) -> Any:
+    ) -> SingletonResult | Any:
         """Send the call, unless the task's ``lock_scope`` makes it a duplicate of an earlier one.
 
         For a duplicate, you get the result of the earlier call, with ``is_duplicate`` set to True
@@ -263,7 +273,7 @@ class SingletonTask(Task):
         loglevel: int | None = None,
         headers: Any = None,
         **options: Any,
-    ) -> Any:
+    ) -> SingletonEagerResult | Any:
         """Run the task in this process, with its lock. If it is skipped, its state is REVOKED.
 
         Raises:
@@ -410,7 +420,7 @@ class SingletonTask(Task):
         make_strategy = partial(super().start_strategy, app, consumer, **kwargs)
         return set_up_consumer(self, app, consumer, make_strategy)
 
-    def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802
+    def AsyncResult(self, task_id: str, **kwargs: Any) -> SingletonResult | Any:  # noqa: N802
         """Return the result for a task id, as a :class:`SingletonResult`."""
         return singleton_result(super().AsyncResult(task_id, **kwargs))
 

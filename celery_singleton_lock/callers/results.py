@@ -11,6 +11,7 @@ from celery.result import AsyncResult, EagerResult
 
 from ..errors import Holder, LeaseLostError, LockHeldError
 from ..escaping import get_logger
+from ..hints import CeleryEagerResult, CeleryResult
 from ..internals import is_of_package
 
 logger = get_logger(__name__)
@@ -27,7 +28,7 @@ class DuplicateTaskError(LockHeldError, TaskRevokedError):
     """
 
 
-class SingletonResult(AsyncResult):
+class SingletonResult(CeleryResult):
     """A Celery ``AsyncResult`` that also says whether the call was a duplicate.
 
     ``is_duplicate`` stays False if the call was sent and a worker skips it later. To detect that,
@@ -104,7 +105,7 @@ def _combined_result(theirs: type[AsyncResult]) -> type[SingletonResult]:
     return type(name, (SingletonResult, theirs), {"_theirs": theirs})
 
 
-class SingletonEagerResult(EagerResult):
+class SingletonEagerResult(CeleryEagerResult):
     """The result of an eager run, which also says whether the run was skipped."""
 
     @property

@@ -74,6 +74,7 @@ def test_the_core_does_not_refer_to_a_feature_by_name():
         for node in ast.walk(tree)
         if isinstance(node, ast.Constant) and node.value in features
         if not {"features", "store_suite"} & {*path.relative_to(ROOT).parts}
+        if path.name != "hints.py"  # a type checker cannot see what features register
     }
 
     assert len(features) > 1

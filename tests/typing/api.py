@@ -1,10 +1,12 @@
-"""What users see of the types. Read by mypy, never run."""
+"""Code of users that mypy and pyright have to accept. It is never run."""
 
 from __future__ import annotations
 
 from datetime import timedelta
+from enum import Enum
+from typing import Final
 
-from celery import Celery
+from celery import Celery, current_app
 
 from celery_singleton_lock import (
     Conflict,
@@ -14,6 +16,7 @@ from celery_singleton_lock import (
     SingletonResult,
     SingletonTask,
     lock,
+    locks,
 )
 from celery_singleton_lock.django import DjangoSingletonTask
 from celery_singleton_lock.signals import lock_refused
@@ -57,6 +60,52 @@ class Rebuild(SingletonTask):
 
     lock_scope = "one_in_total"
     lock_reservation_ttl = timedelta(hours=2)
+
+
+class Policy(str, Enum):
+    FAIL = "fail"
+
+
+SCOPE: Final = "workflow"
+
+
+class ByName(SingletonTask):
+    """A choice can come from an enum or a constant."""
+
+    on_conflict = Policy.FAIL
+    lock_scope = SCOPE
+
+
+class Base(SingletonTask):
+    on_conflict = "wait"
+    lock_scope = "one_in_total"
+    lock_order = "priority"
+    lock_on_retry = "hold"
+    on_lease_lost = "abort"
+
+
+class Derived(Base):
+    """A class can change what its base has chosen."""
+
+    on_conflict = "skip"
+    lock_scope = "one_running"
+    lock_order = "arrival"
+    lock_on_retry = "release"
+    on_lease_lost = "warn"
+
+
+def is_new(task: Rebuild) -> bool:
+    return not task.delay().is_duplicate
+
+
+def values_of_results(task: Buy) -> tuple[str, int, int]:
+    result = task.apply_async(("anvil", 1))
+    return result.id, result.get(timeout=1) + 1, task.apply(("anvil", 1)).result
+
+
+def of_the_current_app() -> None:
+    with lock(current_app, "inventory"):
+        locks(current_app)
 
 
 def who_does_it(result: SingletonResult) -> str | None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import FrozenInstanceError, replace
+from typing import get_args
 
 import pytest
 
 from celery_singleton_lock.errors import ConfigurationError, Holder
+from celery_singleton_lock.hints import PolicyName, ScopeName
 from celery_singleton_lock.options import policies
+from celery_singleton_lock.options.lock_options import SCOPES
 from celery_singleton_lock.options.policies import (
     LONGEST_DELAY,
     POLICIES,
@@ -121,3 +124,8 @@ def test_singleton_longest_wait_limits_every_wait(policy, change):
 
     assert isinstance(decide(policy, patient), Requeue)
     assert isinstance(decide(policy, replace(patient, waited=5.0)), Fail)
+
+
+def test_type_checkers_know_each_policy_and_scope():
+    assert set(get_args(PolicyName)) == set(POLICIES)
+    assert set(get_args(ScopeName)) == set(SCOPES)
