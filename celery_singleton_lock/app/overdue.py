@@ -41,7 +41,7 @@ def allowed_time(task: Any, of_call: TimeLimits | None = None, is_here: bool = T
     sources = (
         of_call or (None, None),
         (task.time_limit, task.soft_time_limit),
-        THIS_WORKER.get(app).time_limits if is_here else (None, None),
+        THIS_WORKER.get(app).default_limits if is_here else (None, None),
         (setting(app, "task_time_limit"), setting(app, "task_soft_time_limit")),
     )
     for limits_of_one_kind in zip(*sources, strict=False):

@@ -16,7 +16,7 @@ class ThisWorker:
     #: Its node name.
     name: str = ""
     #: The values of ``--time-limit`` and ``--soft-time-limit``.
-    time_limits: tuple[float | None, float | None] = None, None
+    default_limits: tuple[float | None, float | None] = None, None
     #: What follows ``celery -A``, for the threads that cannot see the command line.
     app_name: str = ""
     #: Function, as "module:name" → its arguments after the app.

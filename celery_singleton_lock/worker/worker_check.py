@@ -76,7 +76,7 @@ def _note_command_line(worker: Any) -> None:
     """Keep what warnings about overdue holders need, before the pool's processes are forked."""
     this_worker = THIS_WORKER.get(worker.app)
     this_worker.name = worker.hostname
-    this_worker.time_limits = worker.time_limit, worker.soft_time_limit
+    this_worker.default_limits = worker.time_limit, worker.soft_time_limit
     this_worker.app_name = app_name(worker.app)
 
 

@@ -109,7 +109,7 @@ def test_which_limit_counts(
     new_office, warnings_after, scope, of_app, of_worker, of_task, of_call, allowed
 ):
     office = new_office(of_app, lock_scope=scope, **of_task)
-    THIS_WORKER.get(office.app).time_limits = of_worker, None
+    THIS_WORKER.get(office.app).default_limits = of_worker, None
     hang(office)
     THIS_WORKER.get(office.app).name = office.buy.holder("gig", 1).worker
 
@@ -119,7 +119,7 @@ def test_which_limit_counts(
 
 def test_the_time_limit_of_this_worker_does_not_apply_to_another(new_office, warnings_after):
     office = new_office()
-    THIS_WORKER.get(office.app).time_limits = 60, None
+    THIS_WORKER.get(office.app).default_limits = 60, None
     hang(office)
 
     assert warnings_after(office, HOUR) == []

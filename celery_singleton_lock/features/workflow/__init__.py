@@ -10,7 +10,7 @@ makes it a step, and so does each message of a step. So nothing here has to unde
 - ``request``: the endings that only a worker's main process sees. ``first_run``: what that
   process and a first run both need.
 - ``waiting``: steps that wait for long.
-- ``wrapping``, ``receiving``: how plain tasks get all this.
+- ``preparing``, ``wrapping``, ``receiving``: how plain tasks get all this.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
         if hasattr(task_class, "on_replace"):  # else the worker warns
             task_class.on_replace = _joining_if_eager(task_class.on_replace)
         add_hooks(app, _StepHooks(app))
-        app.steps["worker"].add(f"{__name__}.receiving:WrappingStep")
+        app.steps["worker"].add(f"{__name__}.preparing:WrappingStep")
         watch_publishes()
         task_postrun.connect(end_step)
         task_unknown.connect(_end_unknown_step)

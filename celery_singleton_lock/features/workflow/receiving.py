@@ -1,4 +1,4 @@
-"""How a worker prepares for steps, and how its main process receives them."""
+"""How a worker's main process receives steps."""
 
 from __future__ import annotations
 
@@ -7,27 +7,21 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from celery import Task, bootsteps
-from celery.app.trace import build_tracer
+from celery import Task
 from kombu.utils.imports import symbol_by_name
 
 from ...app.locks import AppLocks
-from ...app.this_worker import THIS_WORKER, call_in_spawned_children
 from ...escaping import get_logger
-from ...options.lock_options import is_enabled
 from ...state import StateKey
-from ...worker.pools import has_child_processes
 from ...worker.received import received
 from ...worker.request_class import combined_request
 from ...worker.waiting.parking import get_parking
 from ...worker.waiting.step import outage_strategy
-from .ends import MESSAGE_NAME, collect_ends, receive_ends
+from .ends import MESSAGE_NAME, receive_ends
 from .header import HEADER
-from .publishing import watch_publishes_last
 from .request import StepRequest
 from .steps import end_on_arrival
 from .waiting import Waits
-from .wrapping import wrap_all
 
 logger = get_logger(__name__)
 
@@ -35,28 +29,9 @@ logger = get_logger(__name__)
 _HAS_WARNED_OF_STRATEGY = StateKey(bool)
 
 
-class WrappingStep(bootsteps.StartStopStep):
-    """Prepares the tasks and the main process for steps, before the pool forks."""
-
-    def create(self, worker: Any) -> None:
-        """Celery's hook, after the worker has imported the tasks."""
-        wrap_all(worker.app)
-        watch_publishes_last()
-        if is_enabled(worker.app):
-            collect_ends(worker, has_child_processes(worker))
-            call_in_spawned_children(worker.app, wrap_in_spawned_child)
-
-
-def wrap_in_spawned_child(app: Any) -> None:
-    """A child that was not forked has imported the tasks anew."""
-    wrap_all(app)
-    watch_publishes_last()
-    hostname = THIS_WORKER.get(app).name
-    for name, task in app.tasks.items():
-        task.__trace__ = build_tracer(name, task, app.loader, hostname=hostname, app=task.app)
-
-
-def step_strategy(task: Any, app: Any, consumer: Any, make: Callable[[], Any]) -> Any:
+def step_strategy(
+    task: Any, app: Any, consumer: Any, make: Callable[[], Any], wrap_all: Callable[[Any], bool]
+) -> Any:
     """The strategy that ``make`` returns, changed so that steps get a :class:`StepRequest`."""
     task_class = type(task)
     if not hasattr(task_class, "_singleton_options"):

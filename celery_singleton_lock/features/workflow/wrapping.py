@@ -82,6 +82,6 @@ def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Cal
             return make()  # the wrapper of its own class has called this one
         from .receiving import step_strategy  # only workers need it
 
-        return step_strategy(task, app, consumer, make)
+        return step_strategy(task, app, consumer, make, wrap_all)
 
     return start

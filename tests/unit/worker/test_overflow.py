@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
+from celery import Celery
 from kombu import Message
 
 from celery_singleton_lock import SingletonTask
@@ -28,8 +29,9 @@ def mover():
 
 
 @pytest.fixture
-def diverts(app, mover, monkeypatch):
+def diverts(mover, monkeypatch):
     """Whether a message is moved, while the lock of ``sell("anvil")`` has a backlog."""
+    app = Celery("shop", set_as_current=False, changes={"singleton_store_url": "memory://"})
 
     @app.task(base=SingletonTask, name="sell", on_conflict="wait", shared=False)
     def sell(sku): ...
