@@ -23,7 +23,7 @@ from .callers.outcomes import DISCARDED, fail_after_discarded
 from .errors import ConfigurationError, StoreError
 from .escaping import escape, get_logger
 from .internals import request_context
-from .locking.keys import covers, name_and_digest
+from .locking.keys import covers, lock_name_of
 from .locking.stores.base import ON_DECK_FOR, Place
 from .messages.headers import read_reserved_keys
 from .worker.backlog import open_broker
@@ -114,7 +114,7 @@ class Discard:
         parked = {
             worker: answer["parked"] for worker, answer in answers.items() if answer.get("parked")
         }
-        tasks = TaskPauses(self._app).tasks_with_lock_name(name_and_digest(self._key)[0])
+        tasks = TaskPauses(self._app).tasks_with_lock_name(lock_name_of(self._key))
         queues = {*default_queues(self._app, (task.task_name for task in tasks))}
         queues.update(backlog.queue for backlog in backlogs)
         counted = sorted(queues) if may_use_broker(self._app) else []

@@ -73,13 +73,13 @@ def task_id_str(task_id: Any) -> str:
     return "" if task_id is None else str(task_id)
 
 
-def strip_quotes(text: str, has_end: bool = False) -> str:
+def strip_quotes(text: str, strip_punctuation: bool = False) -> str:
     """The text without quotes and spaces around it.
 
-    With ``has_end``, also without the punctuation that ends a sentence.
+    With ``strip_punctuation``, also without the punctuation that ends a sentence.
     """
     text = text.strip(_QUOTES)
-    return text.rstrip(_QUOTES + _ENDS) if has_end else text
+    return text.rstrip(_QUOTES + _ENDS) if strip_punctuation else text
 
 
 class _PlainArguments(logging.Filter):

@@ -20,7 +20,7 @@ from .app.task_pauses import MARKER, TaskPauses, find_task_pauses, is_lock
 from .errors import ConfigurationError, Holder
 from .escaping import escape, get_logger, short_repr, shorten, strip_quotes
 from .hints import CeleryApp
-from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
+from .locking.keys import is_wildcard, lock_name_of, wildcard_key
 from .locking.stores.base import LockStatus, Seat, Waiter
 from .locking.stores.limits import Limits, Override
 from .locking.stores.terms import Rate
@@ -240,7 +240,7 @@ class Locks:
         set_by = _operator() + (f": {reason}" if reason else "")
         is_ceiling = is_wildcard(key) and not may_raise
         overrides = [Override(value, is_ceiling, set_by, left) for value in values]
-        tasks = self._task_pauses.tasks_with_lock_name(name_and_digest(key)[0])
+        tasks = self._task_pauses.tasks_with_lock_name(lock_name_of(key))
         for override in overrides:
             check_can_override(tasks, override)
             if isinstance(override.value, tuple) and not is_ceiling and not may_raise:
@@ -270,7 +270,7 @@ class Locks:
         name = self._task_pauses.resolve_lock_name(key)
         if name is None:
             raise self._unknown(key, done)
-        return wildcard_keys(self.key_prefix, name)[0]
+        return wildcard_key(self.key_prefix, name)
 
     def discard(self, key: str | Task, timeout: float = 1.0) -> int:
         """Revoke all calls that are waiting in workers or in a backlog, and return their number.
@@ -295,7 +295,7 @@ class Locks:
 
         typed = key
         key = self._key_or_wildcard(key, "discarded")
-        name = name_and_digest(key)[0]
+        name = lock_name_of(key)
         if is_wildcard(key) and typed not in (name, f"{name}:*"):
             refuse_if_shared(self._app, name)
         if not has_broker(self._app):

@@ -11,10 +11,10 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
 from .app.context import current_execution
-from .app.events import log_fields
+from .app.events import AT_MANUAL_LOCK, Origin, log_fields
 from .app.hooks import LockKeys, lock_keys
 from .app.locks import AppLocks, Hold
 from .app.manual_wait import AsyncCalls, AsyncWait, ManualWait, find_locks
@@ -47,9 +47,8 @@ class _ManualLease(LeaseView):
         """Start to renew the lock, and send ``lock_acquired`` with the seconds waited."""
         self._lease = lease
         self._locks = locks
-        # For signals: the sender, the options, and an empty task id, because this is no run.
-        origin = lock.app, lock._options, ""
-        self._hold = Hold(locks, lease, self, origin, "hand", lambda: _report_loss(lease))
+        origin = Origin(sender=lock.app, options=lock._options, task_id="", at=AT_MANUAL_LOCK)
+        self._hold = Hold(locks, lease, self, origin, on_lost=lambda: _report_loss(lease))
         locks.start_renewing(self._hold)
         self._hold.announce(waited)
 
@@ -62,7 +61,9 @@ class _ManualLease(LeaseView):
         Raises:
             StoreError: The store did not answer. The lock expires.
         """
-        return self._hold.lease.pid == os.getpid() and self._hold.end()
+        if self._hold.lease.pid != os.getpid():
+            return False
+        return self._hold.end()
 
     def _start_release(self) -> Future[bool]:
         if self._hold.lease.pid != os.getpid():
@@ -71,6 +72,13 @@ class _ManualLease(LeaseView):
         self._locks.forget(self._hold)
         server = self._locks.store.server_of(self._hold.lease.key)
         return self._locks.part(AsyncCalls).releasing.submit(self.release, server)
+
+
+class _OpenBlock(NamedTuple):
+    """A ``with`` block, and the thread or asyncio task that has entered it."""
+
+    execution: object
+    lease: Lease
 
 
 class Lock:
@@ -112,7 +120,7 @@ class Lock:
         # left empty: the property `key` adds the app's.
         self._call_key = options.key("", args, kwargs)
         self._has_headers = False
-        self._entered: list[tuple[object, Lease]] = []
+        self._entered: list[_OpenBlock] = []
         self._leaving = new_mutex()
 
     @property
@@ -126,7 +134,7 @@ class Lock:
 
     def _key_in(self, locks: AppLocks) -> str:
         if self._options.lock_headers and not self._has_headers:
-            raise self._wrong_headers()  # a lock without them would keep no tenant's tasks out
+            raise self._wrong_headers()  # the key would differ from those that the tasks use
         return locks.address.key_prefix + self._call_key
 
     def with_headers(self, headers: Mapping[str, Any]) -> Lock:
@@ -144,15 +152,17 @@ class Lock:
             KeyDerivationError: A value cannot be part of a lock key.
         """
         options = self._options
-        is_known = options.lock_headers or is_task_lock(self.app, options.lock_name)
+        are_names_known = options.lock_headers or is_task_lock(self.app, options.lock_name)
         if not isinstance(headers, Mapping):
             raise self._wrong_headers()
-        if is_known and set(headers) != set(options.lock_headers):
+        if are_names_known and set(headers) != set(options.lock_headers):
             raise self._wrong_headers()
-        found = Lock(self.app, replace(options, lock_headers=tuple(headers)), *self._call)
-        found._call_key = key_with_headers(found._call_key, found._options.header_values(headers))
-        found._has_headers = True
-        return found
+        new_lock = Lock(self.app, replace(options, lock_headers=tuple(headers)), *self._call)
+        new_lock._call_key = key_with_headers(
+            new_lock._call_key, new_lock._options.header_values(headers)
+        )
+        new_lock._has_headers = True
+        return new_lock
 
     def _wrong_headers(self) -> ConfigurationError:
         name = shorten(self._options.lock_name)
@@ -178,14 +188,16 @@ class Lock:
         Raises:
             StoreError: The lock store is unreachable.
         """
-        return self._acquire(_as_seconds(wait_timeout))[0]
+        lease, _ = self._acquire(_as_seconds(wait_timeout))
+        return lease
 
     async def acquire_async(self, wait_timeout: float | timedelta | str = 0.0) -> Lease | None:
         """:meth:`acquire` for async code. Release the lease with ``await lease.release_async()``.
 
         If the caller is cancelled, it leaves the line, and does not hold the lock.
         """
-        return (await self._acquire_async(_as_seconds(wait_timeout)))[0]
+        lease, _ = await self._acquire_async(_as_seconds(wait_timeout))
+        return lease
 
     def holder(self) -> Holder | None:
         """Return who holds the lock, or ``None`` if it is free.
@@ -216,11 +228,13 @@ class Lock:
             LockHeldError: The lock was not free in time; ``holder`` says who has it.
             StoreError: The store did not answer.
         """
-        return self._enter(*self._acquire(self._wait_timeout))
+        lease, holder = self._acquire(self._wait_timeout)
+        return self._enter(lease, holder)
 
     async def __aenter__(self) -> Lease:
-        """Do the same without blocking the event loop."""
-        return self._enter(*await self._acquire_async(self._wait_timeout))
+        """Acquire the lock as ``with`` does, but without blocking the event loop."""
+        lease, holder = await self._acquire_async(self._wait_timeout)
+        return self._enter(lease, holder)
 
     @property
     def _wait_timeout(self) -> float:
@@ -235,7 +249,7 @@ class Lock:
             how = holder.how_held() if holder else "held"
             message = f"Timed out after {seconds:g} s: {shorten(self.key)} is {how}{why}"
             raise LockHeldError(message, holder)
-        self._entered.append((current_execution(), lease))
+        self._entered.append(_OpenBlock(current_execution(), lease))
         return lease
 
     def __exit__(
@@ -254,7 +268,7 @@ class Lock:
             raise
 
     async def __aexit__(self, *_: object) -> None:
-        """Do the same without blocking the event loop, even if the caller is cancelled."""
+        """Release the lock without blocking the event loop, even if the caller is cancelled."""
         lease = self._pop_lease()
         if isinstance(lease, _ManualLease):  # the others have nothing to release
             release = lease._start_release()
@@ -270,26 +284,23 @@ class Lock:
         """
         with self._leaving:
             if len(self._entered) == 1:
-                return self._entered.pop(0)[1]  # the first: another thread may be adding its own
+                return self._entered.pop(0).lease  # not the last: another thread may be adding one
             current = current_execution()
-            own_entries = (pair for pair in reversed(self._entered) if pair[0] == current)
-            last = next(own_entries, self._entered[-1])
+            own_blocks = (block for block in reversed(self._entered) if block.execution == current)
+            last = next(own_blocks, self._entered[-1])
             self._entered.remove(last)
-        return last[1]
+        return last.lease
 
     def _release_logged(self, release: Callable[[], bool]) -> None:
         """Call ``release``. If the store does not answer, log that and do not raise."""
         try:
             release()
         except StoreError as reason:
-            fields = log_fields(
-                "", "", self.key
-            )  # a manual lock is logged without task name and id
             logger.warning(
                 "%s. Could not release %s, so it will expire after its TTL",
                 reason,
                 self.key,
-                extra=fields,
+                extra=_log_fields(self.key),
             )
 
     def _acquire(self, seconds: float, task_id: str = "") -> tuple[Lease | None, Holder | None]:
@@ -310,7 +321,7 @@ class Lock:
             raise
 
     async def _acquire_async(self, seconds: float) -> tuple[Lease | None, Holder | None]:
-        """The same in a coroutine. It is the holder, and not the threads that ask the store."""
+        """The calling asyncio task becomes the holder, although threads send the commands."""
         if not is_enabled(self.app):
             return NullLease(), None
         locks = await find_locks(self.app)
@@ -329,12 +340,13 @@ class Lock:
     def _new_lease(self, locks: AppLocks, keys: LockKeys, task_id: str) -> StoreLease:
         """Build a lease, with its request to the store. This does not acquire the lock."""
         options = self._options
-        locks.check_store(options)
+        locks.check_store_supports(options)
         # Only tests pass a task id, to pose as a run. Otherwise a manual lock belongs to no run,
         # even if the body of a run takes it.
-        call = task_id and options.call_fingerprint(
-            self._call_key, *self._call, is_result_ignored=False
-        )
+        call = ""
+        if task_id:
+            args, kwargs = self._call
+            call = options.call_fingerprint(self._call_key, args, kwargs, is_result_ignored=False)
         claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
         per_call = options.terms_per_call
         terms = per_call.call_terms(options, *self._call) if per_call else options.terms
@@ -393,8 +405,8 @@ def lock(
     if wait_timeout is not None:
         seconds = parse_seconds(wait_timeout, "wait_timeout of lock()", may_be_zero=True)
         options = replace(options, lock_wait_timeout=seconds)
-    found = Lock(app, options, args, {})
-    return found if headers is None else found.with_headers(headers)
+    new_lock = Lock(app, options, args, {})
+    return new_lock if headers is None else new_lock.with_headers(headers)
 
 
 def _report_loss(lease: StoreLease) -> None:
@@ -403,5 +415,9 @@ def _report_loss(lease: StoreLease) -> None:
         "process may hold it now",
         lease.key,
         lease.fencing_token,
-        extra=log_fields("", "", lease.key),  # a manual lock is logged without task name and id
+        extra=_log_fields(lease.key),
     )
+
+
+def _log_fields(key: str) -> dict[str, Any]:
+    return log_fields(task_name="", task_id="", lock_key=key)  # a manual lock is no run

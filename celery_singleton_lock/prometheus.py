@@ -23,7 +23,7 @@ from .app.schedules import beat_intervals
 from .app.this_worker import call_in_spawned_children
 from .escaping import escape, get_logger, shorten
 from .inspection import Locks
-from .locking.keys import name_and_digest
+from .locking.keys import lock_name_of
 from .locking.stores.terms import UNLIMITED
 from .mutexes import new_mutex
 from .options.lock_options import is_enabled
@@ -262,7 +262,7 @@ class _Watch(Collector):
         # Rates and overrides matter only to a line.
         waited_for = with_limits(locks, (status for status in found if status.waiting))
         for lock in (*waited_for, *(status for status in found if not status.waiting)):
-            by_name[_label(name_and_digest(lock.key)[0])].append(lock)
+            by_name[_label(lock_name_of(lock.key))].append(lock)
         for name, its_locks in by_name.items():
             running = [[one for one in lock.holders if one.state == "held"] for lock in its_locks]
             since = [holder.since for runner in running for holder in runner]

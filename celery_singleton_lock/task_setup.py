@@ -28,7 +28,7 @@ from .options.parsing import (
     note_task_lock,
 )
 from .options.registry import Feature
-from .options.untidy_names import on_untidy_options
+from .options.untidy_names import warnings_on_untidy_options
 
 logger = get_logger(__name__)
 
@@ -82,7 +82,7 @@ def set_up_task(cls: Any, app: Any) -> None:
         feature.on_bound(cls, app)
         for warning in feature.warnings(cls, options):
             warnings.warn(warning, stacklevel=2)
-    for line in on_untidy_options(cls):
+    for line in warnings_on_untidy_options(cls):
         logger.warning(line)
     throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
     cls.throws = (*(error for error in throws if error is not LockHeldError), LockHeldError)

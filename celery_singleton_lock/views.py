@@ -9,7 +9,7 @@ from typing import NamedTuple
 from .app.task_pauses import TaskPause, find_task_pauses, is_lock
 from .errors import Holder
 from .inspection import Locks
-from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
+from .locking.keys import is_wildcard, lock_name_of, wildcard_key
 from .locking.stores.base import LockStatus, Seat
 from .locking.stores.limits import Limits, Override, RateUse, limit_in_force
 from .locking.stores.terms import PLAIN
@@ -164,8 +164,7 @@ def with_limits(locks: Locks, found: Iterable[LockSnapshot]) -> list[LockSnapsho
     """Ask the store for the rates and overrides of those locks that can have any."""
     tasks_with_lock_name = cache(locks._task_pauses.tasks_with_lock_name)
     found = [
-        status._replace(tasks=tasks_with_lock_name(name_and_digest(status.key)[0]))
-        for status in found
+        status._replace(tasks=tasks_with_lock_name(lock_name_of(status.key))) for status in found
     ]
     keys = [status.key for status in found if not _is_plain(status)]
     by_key = dict(zip(keys, locks.limits(keys), strict=True))
@@ -204,7 +203,7 @@ class Survey(NamedTuple):
 def survey(locks: Locks) -> Survey:
     """Look through the store once."""
     found = list(locks._statuses())
-    names = sorted({name_and_digest(status.key)[0] for status in found if is_wildcard(status.key)})
-    tasks = (LockSnapshot(wildcard_keys(locks.key_prefix, name)[0], None) for name in names)
+    names = sorted({lock_name_of(status.key) for status in found if is_wildcard(status.key)})
+    tasks = (LockSnapshot(wildcard_key(locks.key_prefix, name), None) for name in names)
     limited = [task for task in with_limits(locks, tasks) if task.overrides]
     return Survey(list(filter(is_lock, found)), find_task_pauses(found), limited)

@@ -16,7 +16,7 @@ from ..options.limits import as_count
 from ..options.lock_options import own_setting
 from ..options.names import add_namespace, namespaced_errors, setting_name
 from ..options.parsing import key_prefix
-from ..options.untidy_names import on_untidy_settings
+from ..options.untidy_names import warnings_on_untidy_settings
 
 logger = get_logger(__name__)
 
@@ -29,14 +29,14 @@ class StoreAddress:
         new_store: Makes the store, not connected yet. Each process makes its own.
         key_prefix: What all lock keys of the app begin with.
         origin: The setting that led here, for people.
-        stands_in_for: The error of the Redis that Celery uses, if that did not answer and this
+        fallback_error: The error of the Redis that Celery uses, if that did not answer and this
             process's memory is used instead.
     """
 
     new_store: Callable[[], LockStore] = field(repr=False)  # it knows the password
     key_prefix: str
     origin: str
-    stands_in_for: StoreError | None = None
+    fallback_error: StoreError | None = None
 
 
 def find_store(app: Any) -> StoreAddress:
@@ -53,7 +53,7 @@ def find_store(app: Any) -> StoreAddress:
     """
     with namespaced_errors(app):  # errors name settings with the app's namespace, such as CELERY_
         address = _find_store(app)
-    for line in on_untidy_settings(app):
+    for line in warnings_on_untidy_settings(app):
         logger.warning(line)
     return replace(address, origin=add_namespace(app, address.origin))
 

@@ -5,7 +5,7 @@ Each run sends signals, so an event is made only if the signal has a receiver.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from celery.utils.dispatch import Signal
 
@@ -18,6 +18,20 @@ logger = get_logger(__name__)
 
 #: Seconds after which a wait is long: its lock may never come.
 LONG_WAIT = 5.0
+
+#: The value of ``LockEvent.at`` for a manual lock.
+AT_MANUAL_LOCK = "hand"
+
+
+class Origin(NamedTuple):
+    """Whom the signals about a held lock name."""
+
+    #: The task, or the app for a manual lock.
+    sender: Any
+    options: LockOptions
+    task_id: str
+    #: Where the lock was acquired.
+    at: str
 
 
 def log_fields(task_name: str, task_id: str, lock_key: str | None = None) -> dict[str, Any]:

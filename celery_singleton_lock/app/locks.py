@@ -34,7 +34,7 @@ from ..state import StateKey
 from .address import StoreAddress, find_store
 from .background import BackgroundJobs
 from .context import ExecutionId, owner_here
-from .events import emit
+from .events import Origin, emit
 from .hangs import Hangs
 from .outages import Outages
 from .shared_memory import SHARED_MEMORY, SharedMemory
@@ -148,7 +148,7 @@ class AppLocks:
             )
         return hold.lease
 
-    def check_store(self, options: LockOptions) -> None:
+    def check_store_supports(self, options: LockOptions) -> None:
         """Raise ``ConfigurationError`` if the store lacks something that these options need."""
         for feature in options.hooks(Feature):
             for flag in feature.store_flags:
@@ -203,8 +203,8 @@ class AppLocks:
         """
         locks = ((options.lock_name, _key_kinds(options)) for options in tasks)
         try:
-            if self.address.stands_in_for:  # the error of the Redis that memory has replaced
-                raise self.address.stands_in_for
+            if self.address.fallback_error:  # the error of the Redis that memory has replaced
+                raise self.address.fallback_error
             self.shared.status.clock_ahead = rehearse(self.store, self.address.key_prefix, locks)
         except StoreError as error:
             is_down = NO_ANSWER in str(error)  # other errors name their remedy
@@ -314,8 +314,7 @@ class Hold:
         lease: It was acquired just now.
         owner: The run, or the lease object of a manual lock. If it is garbage-collected without
             a release, the renewal thread releases the lock.
-        about: For the signals: their sender, the options of the task, and the run's task id.
-        at: Where the lock was acquired: "start", or "hand" for a manual lock.
+        origin: Whom the signals name.
         on_lost: Called once if the lease is lost before its end.
     """
 
@@ -324,8 +323,7 @@ class Hold:
         locks: AppLocks,
         lease: StoreLease,
         owner: object,
-        about: tuple[Any, LockOptions, str],
-        at: str,
+        origin: Origin,
         on_lost: Callable[[], object],
     ) -> None:
         self.lease = lease
@@ -333,8 +331,7 @@ class Hold:
         self._locks = locks
         self._owner = weakref.ref(owner)
         self._on_lost = on_lost
-        self._about = about
-        self._at = at
+        self._origin = origin
         self._began_at = time.monotonic()
         #: Taken for good by the first to send the end signal: the renewal thread, or the run.
         self._end = threading.Lock()
@@ -392,4 +389,5 @@ class Hold:
     def _emit(self, signal: Signal, **more: Any) -> None:
         key = self.lease.key
         token = self.lease.fencing_token
-        emit(signal, *self._about, key, fencing_token=token, at=self._at, **more)
+        sender, options, task_id, at = self._origin
+        emit(signal, sender, options, task_id, key, fencing_token=token, at=at, **more)

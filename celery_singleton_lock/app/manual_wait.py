@@ -20,7 +20,7 @@ from ..mutexes import new_mutex
 from ..options.lock_options import LockOptions, longest_wait
 from ..signals import lock_refused
 from ..state import StateKey
-from .events import emit
+from .events import AT_MANUAL_LOCK, emit
 from .hooks import LockKeys
 from .locks import CACHED_LOCKS, AppLocks
 from .orphans import KeptLock, release_if_orphaned
@@ -127,12 +127,12 @@ class ManualWait:
 
     def _emit_refusal(self, outcome: str, holder: Holder) -> None:
         """Send the signal ``lock_refused``, with an empty task id because this is no run."""
-        fields = {"holder": holder, "outcome": outcome, "waited": self.waited, "at": "hand"}
+        fields = {"holder": holder, "outcome": outcome, "waited": self.waited, "at": AT_MANUAL_LOCK}
         emit(lock_refused, self._app, self._options, "", self._keys.named, **fields)
 
 
 class AsyncWait(ManualWait):
-    """The same in a coroutine, which may be cancelled while a thread asks the store for it."""
+    """The attempt of a coroutine, which may be cancelled while a thread asks the store for it."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)

@@ -75,6 +75,6 @@ def release_if_orphaned(locks: AppLocks, task: Any, options: LockOptions, kept: 
         "restarted since",
         kept.key,
         task_id,
-        extra=log_fields("", task_id, kept.key),
+        extra=log_fields(task_name="", task_id=task_id, lock_key=kept.key),
     )
     return locks.store.cancel(kept.key, task_id, options.lock_min_hold_from_start)

@@ -12,7 +12,12 @@ from collections.abc import Sequence
 from typing import Any
 
 from ..errors import ConfigurationError, StoreError
-from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys, wildcard_of
+from ..locking.keys import (
+    is_wildcard,
+    lock_name_of,
+    wildcard_keys,
+    wildcard_of,
+)
 from ..locking.stores.limits import KINDS, ChangesLimits, Kind, Limits, Override, kind_of
 from ..locking.stores.terms import PLAIN, Rate
 from ..options.lock_options import LockOptions
@@ -74,7 +79,7 @@ class Overrides:
         return any(ended)
 
     def _keys(self, key: str) -> list[str]:
-        return wildcard_keys(self._prefix, name_and_digest(key)[0]) if is_wildcard(key) else [key]
+        return wildcard_keys(self._prefix, lock_name_of(key)) if is_wildcard(key) else [key]
 
     def _serve_lines(self, key: str) -> None:
         """After a change for a whole task, have the workers that wait for its locks ask again."""

@@ -19,6 +19,7 @@ from ..escaping import shorten, strip_quotes
 from ..locking.keys import (
     BUCKETS,
     is_wildcard,
+    lock_name_of,
     name_and_digest,
     named_lock_key,
     wildcard_keys,
@@ -64,7 +65,7 @@ def find_task_pauses(statuses: Iterable[LockStatus]) -> list[TaskPause]:
     buckets: dict[str, int] = defaultdict(int)
     for status in statuses:
         if status.pause and is_of_task(status.pause):
-            name = name_and_digest(status.key)[0]
+            name = lock_name_of(status.key)
             pauses[name] = max(
                 status.pause, pauses.get(name, status.pause), key=lambda one: one.since
             )
@@ -95,13 +96,13 @@ class TaskPauses:
             return found
         if is_wildcard(text := spellings[-1]):
             is_key = text.startswith(f"{self._prefix}{{")
-            spellings.append(name_and_digest(text)[0] if is_key else text.removesuffix(":*"))
+            spellings.append(lock_name_of(text) if is_key else text.removesuffix(":*"))
         known = {shown: name for name in self.lock_names() for shown in (name, shorten(name))}
         return next((known[spelling] for spelling in spellings if spelling in known), None)
 
     def lock_names(self) -> set[str]:
         """The lock names of all tasks, and all others that the store has now."""
-        in_store = {name_and_digest(status.key)[0] for status in self._store.statuses(self._prefix)}
+        in_store = {lock_name_of(status.key) for status in self._store.statuses(self._prefix)}
         return in_store | {options.lock_name for options in self._options()}
 
     def hint(self, typed: str) -> str:
@@ -193,4 +194,4 @@ class TaskPauses:
         locks = (
             status for status in self._store.statuses(self._prefix) if not is_wildcard(status.key)
         )
-        return [status for status in locks if name_and_digest(status.key)[0] == lock_name]
+        return [status for status in locks if lock_name_of(status.key) == lock_name]

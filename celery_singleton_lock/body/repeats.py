@@ -34,7 +34,7 @@ def end_if_repeat(run: Run, window: Window) -> None:
 
     For any other run, the store has done that when it granted the lock.
     """
-    run.locks.check_store(run.options)
+    run.locks.check_store_supports(run.options)
     store = cast(KnowsCalls, run.locks.store)
     if success := call_store(run, partial(store.find_success, window)):
         run.release(has_succeeded=False)  # or a retry would take itself for its last attempt

@@ -16,7 +16,7 @@ from typing import Any
 from celery import states
 
 from ..app.context import NO_LEASE, RUN, leave
-from ..app.events import log_fields
+from ..app.events import Origin, log_fields
 from ..app.locks import AppLocks, Hold
 from ..callers.results import Requeued
 from ..errors import Holder, StoreError
@@ -233,8 +233,8 @@ class Run:
                 extra=log_fields(task.name, task_id, key),
             )
 
-        signal_args = task, self.options, task_id
-        hold = Hold(self.locks, self.own_lease, self, signal_args, "start", on_lost)
+        origin = Origin(task, self.options, task_id, at="start")
+        hold = Hold(self.locks, self.own_lease, self, origin, on_lost)
         self._hold = hold
         self.locks.start_renewing(hold)
         return hold

@@ -13,6 +13,7 @@ from ..app.orphans import KeptLock, release_if_orphaned
 from ..callers.results import RedeliverLocally, end_succeeded_copy
 from ..errors import Holder, StoreError
 from ..locking.stores.base import Acquisition, Place, PlaceOnDeck
+from ..locking.stores.constants import is_same_task_id
 from ..messages.headers import GENERATION
 from ..options.policies import requeue_delay
 from ..publishing.reservations import seconds_to_expiry
@@ -80,7 +81,7 @@ def is_kept_for_min_hold(answer: Acquisition) -> bool:
 
 def is_with_itself(run: Run, answer: Acquisition) -> bool:
     """Whether the lock is held under the run's own task id, by a copy of it or a retry."""
-    return answer.holder.task_id == run.id != "" and not is_kept_for_min_hold(answer)
+    return is_same_task_id(answer.holder.task_id, run.id) and not is_kept_for_min_hold(answer)
 
 
 def _with_pause_first(run: Run, answer: Acquisition) -> Acquisition:
@@ -88,7 +89,7 @@ def _with_pause_first(run: Run, answer: Acquisition) -> Acquisition:
 
     The exceptions are a run that has the holder's task id, or is waiting for the holder's result.
     """
-    is_awaited = answer.holder.task_id == run.waiting.joined != ""
+    is_awaited = is_same_task_id(answer.holder.task_id, run.waiting.joined)
     if not answer.pause or answer.is_superseded or is_awaited or is_with_itself(run, answer):
         return answer
     return answer._replace(

@@ -15,14 +15,18 @@ from ..app.task_pauses import TaskPauses
 from ..errors import Holder
 from ..escaping import shorten
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, name_and_digest
+from ..locking.keys import is_wildcard, lock_name_of
 from ..options.names import add_namespace
 from ..views import LockSnapshot, with_limits
 from ..worker.brokers import sqs
 from ..worker.brokers.access import default_queue, known_queues
 from ..worker.diagnostics import PACKAGES
 from ..worker.pools import Pool
-from ..worker.startup_warnings import on_missing_time_limits, on_setup, tasks_that_lock
+from ..worker.startup_warnings import (
+    tasks_that_lock,
+    warnings_on_missing_time_limits,
+    warnings_on_setup,
+)
 from .common import EXIT_FAILURE, Subcommand, as_json, timeout
 from .fleet import Fleet, Setup, ask_fleet, fetch_pools
 from .fleet_warnings import differences, unread_queues, warn_if_ignored, worker_warnings
@@ -108,14 +112,14 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
     on_sqs, unread = sqs.check_queues(app, known_queues(app), max(timeout, SQS_ANSWERS_IN))
     concerns += on_sqs
     ctx.meta[NOT_CHECKED] += unread
-    concerns += _on_overdue_holders(ctx, fleet, timeout)
-    concerns += _on_pauses(app, fleet)
+    concerns += _warnings_on_overdue_holders(ctx, fleet, timeout)
+    concerns += _warnings_on_pauses(app, fleet)
     overridden = [
         status
         for status in with_limits(Locks(app), fleet.locks)
         if any(is_wildcard(status.key) or not one.is_of_task for one in status.overrides)
     ]
-    concerns += _on_overrides(fleet, overridden)
+    concerns += _warnings_on_overrides(fleet, overridden)
     if is_json:
         found = {
             "store": fleet.here["locks"],
@@ -156,7 +160,7 @@ def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
     """All warnings of ``doctor``: about workers, queues, settings and the store."""
     yield from differences(fleet)
     if not fleet.was_asked:
-        yield from _on_missed_renewals(app, fleet)
+        yield from _warnings_on_missed_renewals(app, fleet)
     routes = {task.name: default_queue(app, task.name) for task in tasks_that_lock(app)}
     consumed = {name for names in fleet.queues.values() for name in names}
     queues = Queues(app)
@@ -164,11 +168,11 @@ def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
     yield from unread_queues(fleet, routes, unread)
     yield from worker_warnings(fleet)
     if not fleet.setups:  # no worker has sent its warnings, so run its checks in this process
-        yield from on_setup(_NoWorker(app))
+        yield from warnings_on_setup(_NoWorker(app))
         yield from AppLocks.of(app).store.concerns()
 
 
-def _on_missed_renewals(app: Any, fleet: Fleet) -> Iterator[str]:
+def _warnings_on_missed_renewals(app: Any, fleet: Fleet) -> Iterator[str]:
     """Warn of workers whose runs do not renew their locks. Nothing else shows that one has died."""
     rows = [one for status in fleet.locks for one in status.per_holder()]
     states = RunStates(app, rows, 0.0)
@@ -181,7 +185,7 @@ def _on_missed_renewals(app: Any, fleet: Fleet) -> Iterator[str]:
         )
 
 
-def _on_overdue_holders(ctx: click.Context, fleet: Fleet, seconds: float) -> Iterator[str]:
+def _warnings_on_overdue_holders(ctx: click.Context, fleet: Fleet, seconds: float) -> Iterator[str]:
     """Warn of the holders that have run for longer than they should, the oldest first."""
     app = ctx.obj.app
     overdue = sorted(_overdue_holders(app, fleet), key=lambda found: found[1].since)
@@ -229,7 +233,7 @@ def _time_limit(app: Any, setup: Setup, pool: Pool) -> float | None:
     """
     soft = app.conf.task_soft_time_limit
     limit = setup.get("time_limit", app.conf.task_time_limit or soft)
-    is_soft = limit == soft != app.conf.task_time_limit
+    is_soft = limit == soft and limit != app.conf.task_time_limit
     return None if is_soft else pool.enforced(limit)
 
 
@@ -242,12 +246,12 @@ def _missing_time_limits(app: Any, fleet: Fleet, pools: Mapping[str, Pool]) -> d
         has_checked = has_warned and pool.name == "prefork"
         if not has_checked and not _time_limit(app, setup, pool):
             tasks = [task for task in tasks_that_lock(app) if fleet.tasks[worker].get(task.name)]
-            for line in on_missing_time_limits(pool, tasks, fleet.queues.get(worker, ())):
+            for line in warnings_on_missing_time_limits(pool, tasks, fleet.queues.get(worker, ())):
                 workers_by_line[line].append(worker)
     return workers_by_line
 
 
-def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
+def _warnings_on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
     """Warn where a paused task may run all the same. The pause itself is no problem."""
     older = [
         worker
@@ -266,9 +270,9 @@ def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
         )
 
 
-def _on_overrides(fleet: Fleet, overridden: Sequence[LockSnapshot]) -> Iterator[str]:
+def _warnings_on_overrides(fleet: Fleet, overridden: Sequence[LockSnapshot]) -> Iterator[str]:
     """Warn of workers that ignore an override. The override itself is no problem."""
-    by_name = {name_and_digest(status.key)[0]: status.tasks for status in overridden}
+    by_name = {lock_name_of(status.key): status.tasks for status in overridden}
     for name, tasks in sorted(by_name.items()):
         names = {task.task_name for task in tasks}
         older = fleet.workers_lacking("overrides")
@@ -277,7 +281,7 @@ def _on_overrides(fleet: Fleet, overridden: Sequence[LockSnapshot]) -> Iterator[
 
 
 class _NoWorker:
-    """Stands for a worker of this app if none answers, as far as :func:`on_setup` looks at it."""
+    """Stands for a worker of this app if none answers, in :func:`warnings_on_setup`."""
 
     def __init__(self, app: Any) -> None:
         self.app = app

@@ -42,18 +42,18 @@ def why_locks_may_be_elsewhere(app: Any, seconds: float) -> list[str]:
         return [with_details(_NOT_CONFIRMED, str(error))]
     if not fleet.tasks:
         return [f"{_NOT_CONFIRMED}, because none of them responded"]
-    return list(_on_stores(fleet))
+    return list(_warnings_on_stores(fleet))
 
 
 def differences(fleet: Fleet) -> Iterator[str]:
     """What may let two runs of one lock overlap, or keep one from running."""
-    yield from _on_stores(fleet)
+    yield from _warnings_on_stores(fleet)
     if off := [worker for worker, setup in fleet.setups.items() if not setup["is_enabled"]]:
         yield f"singleton_enabled is False on {', '.join(off)}, so tasks run there without locks"
-    yield from _on_releases(fleet)
-    yield from _on_tasks(fleet)
-    yield from _on_workflows(fleet)
-    yield from _on_clocks(fleet)
+    yield from _warnings_on_releases(fleet)
+    yield from _warnings_on_tasks(fleet)
+    yield from _warnings_on_workflows(fleet)
+    yield from _warnings_on_clocks(fleet)
     for setting, shown, *warning in _SHARED_SETTINGS:
         values = {worker: setup.get(setting) for worker, setup in fleet.setups.items()}
         yield from _if_different(
@@ -62,7 +62,7 @@ def differences(fleet: Fleet) -> Iterator[str]:
             "Set the same value on all of them",
         )
     if fleet.was_asked:
-        yield from _on_silence(fleet)
+        yield from _warnings_on_silence(fleet)
 
 
 def _if_different(values: Mapping[str, object], headline: str, *advice: str) -> Iterator[str]:
@@ -83,7 +83,7 @@ def warn_if_ignored(workers: Sequence[str], what: str) -> Iterator[str]:
         )
 
 
-def _on_stores(fleet: Fleet) -> Iterator[str]:
+def _warnings_on_stores(fleet: Fleet) -> Iterator[str]:
     """Warn of workers that cannot reach their store, or differ in store or key prefix.
 
     They are compared with each other and with this process. ``sees_us`` says whether a worker has
@@ -104,11 +104,12 @@ def _on_stores(fleet: Fleet) -> Iterator[str]:
             *by_workers(where),
             "Set the same singleton_store_url and singleton_key_prefix on all of them",
         )
-    elif stores and not next(iter(stores))[0]:  # the workers agree, but sees_us is false
+    elif any(not sees_us for sees_us, _, _ in stores):  # the workers agree with each other
+        there, _ = where[0]
         yield with_details(
             "This command and the workers use different lock stores",
             f"This command: {here}",
-            f"The workers: {where[0][0]}",
+            f"The workers: {there}",
             "Run the command with the same settings as the workers",
         )
 
@@ -125,7 +126,7 @@ def _merged(stores: Mapping[tuple[bool, str, str], list[str]]) -> dict[Any, list
     return merged
 
 
-def _on_releases(fleet: Fleet) -> Iterator[str]:
+def _warnings_on_releases(fleet: Fleet) -> Iterator[str]:
     """Warn of workers that have singleton tasks, but did not report their settings."""
     older = [worker for worker in fleet.with_locks if worker not in fleet.setups]
     if older:
@@ -136,7 +137,7 @@ def _on_releases(fleet: Fleet) -> Iterator[str]:
         )
 
 
-def _on_tasks(fleet: Fleet) -> Iterator[str]:
+def _warnings_on_tasks(fleet: Fleet) -> Iterator[str]:
     """Warn of tasks whose options differ between workers, as in the middle of a deploy."""
     everywhere = fleet.here, *fleet.setups.values()
     for name in sorted({name for tasks in fleet.tasks.values() for name in tasks}):
@@ -177,7 +178,7 @@ def _interrupts(setup: Setup, task_name: str) -> bool:
     return task_name in setup.get("interrupting_tasks", ())
 
 
-def _on_workflows(fleet: Fleet) -> Iterator[str]:
+def _warnings_on_workflows(fleet: Fleet) -> Iterator[str]:
     """Warn of workers without a workflow task. Any one will do: it makes them check all steps."""
     modules = {
         name: module
@@ -197,7 +198,7 @@ def _on_workflows(fleet: Fleet) -> Iterator[str]:
         )
 
 
-def _on_clocks(fleet: Fleet) -> Iterator[str]:
+def _warnings_on_clocks(fleet: Fleet) -> Iterator[str]:
     """Warn of each machine whose clock is too far from the lock store's."""
     for name, setup in [("this machine", fleet.here), *fleet.setups.items()]:
         ahead = setup.get("clock_ahead")
@@ -209,7 +210,7 @@ def _on_clocks(fleet: Fleet) -> Iterator[str]:
             )
 
 
-def _on_silence(fleet: Fleet) -> Iterator[str]:
+def _warnings_on_silence(fleet: Fleet) -> Iterator[str]:
     """Warn if no worker answers, and of silent workers that have locks or waiting runs."""
     if not fleet.tasks:
         yield "No worker responded. Start one, or try again with a longer --timeout"

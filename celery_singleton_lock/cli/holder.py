@@ -78,11 +78,8 @@ def _sentences(status: LockSnapshot, run_states: RunStates) -> list[str]:
     pause = status.pause
     limits = [*filter(None, [describe_rate(status)]), *describe_overrides([status])]
     if not (status.holder or pause or status.is_rate_limited):
-        return [
-            "The lock is free",
-            *limits,
-            *([describe_waiting_count(status.waiting)] if status.waiting else []),
-        ]
+        waiting = [describe_waiting_count(status.waiting)] if status.waiting else []
+        return ["The lock is free", *limits, *waiting]
     lines = [seats_taken(status)]
     for row in status.per_holder():
         phrase = describe_tenure(row.holder, row.workflow) if row.holder else ""

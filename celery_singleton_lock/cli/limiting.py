@@ -15,7 +15,7 @@ from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError
 from ..escaping import escape, shorten
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, name_and_digest
+from ..locking.keys import is_wildcard, lock_name_of
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import Rate
 from ..options.limits import INFINITE, parse_limit, parse_rates
@@ -67,7 +67,7 @@ def limit(
     rate: Sequence[str],
     seconds: float | None,
     reset: bool,
-    **given: Any,
+    **options: Any,
 ) -> None:
     """Temporarily override lock_limit with N, or lock_rate with --rate, without a deploy.
 
@@ -87,11 +87,11 @@ def limit(
 
     Exits with 1 if the override is refused, or if there is none to reset.
     """  # noqa: D301 - click wants that character
-    arguments, number = (words, None) if reset else _arguments_and_limit(words)
+    arguments, new_limit = (words, None) if reset else _arguments_and_limit(words)
     has_values = rate or seconds
     if reset and has_values:
         raise click.UsageError("--reset removes the overrides, so it takes no --rate or --for")
-    if not (reset or rate or number):
+    if not (reset or rate or new_limit):
         raise click.UsageError("Pass a new limit (such as 20), a rate (--rate 50/m), or --reset")
     try:
         rates = parse_rates(rate, "--rate") if rate else ()
@@ -101,13 +101,13 @@ def limit(
     if not (reset or seconds):
         raise click.UsageError("Overrides are temporary, so pass a duration, such as --for 2h")
     target = parse_target(ctx, lock, arguments)
-    if number and rates and target.is_task and not is_wildcard(lock):
-        _check_is_no_argument(ctx.obj.app, target.lock_name, words[-1])
+    if new_limit and rates and target.is_task and not is_wildcard(lock):
+        _refuse_ambiguous_number(ctx.obj.app, target.lock_name, words[-1])
     with refusal_as_error():
-        if seconds:
-            _set(ctx, target, seconds, number, rates, given)
-        else:
+        if reset:
             _reset(ctx, target)
+        elif seconds:
+            _set(ctx, target, seconds, new_limit, rates, options)
 
 
 def _arguments_and_limit(words: Sequence[str]) -> tuple[Sequence[str], float | None]:
@@ -115,23 +115,26 @@ def _arguments_and_limit(words: Sequence[str]) -> tuple[Sequence[str], float | N
     word = words[-1] if words else ""
     if re.fullmatch(r"[0-9.]+/[0-9.]*(s|m|h|d|sec|min|hour|day)", word):
         raise click.UsageError(f"{word} is a rate. Pass it as --rate {word}")
-    number = math.inf if word.lower() in INFINITE else parse_value(word)
-    if not isinstance(number, (int, float)):
+    new_limit = math.inf if word.lower() in INFINITE else parse_value(word)
+    if not isinstance(new_limit, (int, float)):
         return words, None
     try:
-        parse_limit(number, "The new limit", may_be_infinite=True)
+        parse_limit(new_limit, "The new limit", may_be_infinite=True)
     except ConfigurationError as error:
         advice = "If it is an argument of the task, pass it as NAME=VALUE"
         raise click.UsageError(escape(f"{error}. {advice}")) from error
-    return words[:-1], number
+    return words[:-1], new_limit
 
 
-def _check_is_no_argument(app: Any, lock_name: str, word: str) -> None:
+def _refuse_ambiguous_number(app: Any, lock_name: str, word: str) -> None:
     """Raise if a number beside --rate could be a customer's id just as well as the new limit."""
     for task in TaskPauses(app).tasks_with_lock_name(lock_name):
-        named = task.lock_args if isinstance(task.lock_args, tuple) else ()
-        name = named[0] if named else first_name(task.signature)
-        if name and task.lock_args != ():
+        if task.lock_args == ():
+            continue  # no argument selects a lock
+        name = (
+            task.lock_args[0] if isinstance(task.lock_args, tuple) else first_name(task.signature)
+        )
+        if name:
             raise click.UsageError(
                 with_details(
                     f"{word} could be either the new limit or an argument of {task.task_name}",
@@ -146,9 +149,9 @@ def _set(
     ctx: click.Context,
     target: Target,
     seconds: float,
-    number: float | None,
+    new_limit: float | None,
     rates: tuple[Rate, ...],
-    given: dict[str, Any],
+    options: dict[str, Any],
 ) -> None:
     """Set the overrides, and say what they change."""
     app = ctx.obj.app
@@ -156,18 +159,21 @@ def _set(
     key = target.key
     name = target.lock_name
     before = lock_snapshot(locks, key)
-    is_ceiling = target.is_task and not given["may_raise"]
+    is_ceiling = target.is_task and not options["may_raise"]
     locks.set_limit(
         key,
         seconds=seconds,
-        limit=number,
+        limit=new_limit,
         rate=[str(rate) for rate in rates] or None,
-        reason=given["reason"],
-        may_raise=given["may_raise"],
+        reason=options["reason"],
+        may_raise=options["may_raise"],
     )
-    seats = parse_limit(number, "The new limit", may_be_infinite=True) if number else 0
-    values: list[int | tuple[Rate, ...]] = [seats, rates]
-    new = [Override(value, is_ceiling, "", seconds) for value in values if value]
+    values: list[int | tuple[Rate, ...]] = []
+    if new_limit:
+        values.append(parse_limit(new_limit, "The new limit", may_be_infinite=True))
+    if rates:
+        values.append(rates)
+    new = [Override(value, is_ceiling, set_by="", seconds_left=seconds) for value in values]
     what = target.describe("each lock")
     for override in new:
         confirm(
@@ -178,14 +184,15 @@ def _set(
     if ctx.obj.quiet:
         return
     if is_ceiling:
-        confirm(ctx, *(line for override in new for line in _on_ceiling(before.tasks, override)))
+        for override in new:
+            confirm(ctx, *_warnings_on_ceiling(before.tasks, override))
     if target.is_task:
         confirm(ctx, *describe_sharing(app, name), *_describe_lock_overrides(locks, name, new))
     elif not before.is_in_use:
         hint = 'If you expected it to be, check the arguments: 7 and "7" are different locks'
         confirm(ctx, with_details("This lock is not in use at the moment", hint))
-    confirm(ctx, *_on_dropped_calls(before.tasks))
-    confirm(ctx, *_on_workers(app, name, given["timeout"]))
+    confirm(ctx, *_warnings_on_dropped_calls(before.tasks))
+    confirm(ctx, *_warnings_on_workers(app, name, options["timeout"]))
 
 
 def _replaced(before: LockSnapshot, new: Override) -> str:
@@ -198,29 +205,34 @@ def _replaced(before: LockSnapshot, new: Override) -> str:
         return amount(before.limit)
     if kind != "limit" and before.limits.rates:
         return amount(tuple(use.rate for use in before.limits.rates))
-    own = (_own(task, new) for task in before.tasks)
-    said = (f"each call's own {kind}" if value is None else amount(value) for value in own)
-    return " or ".join(dict.fromkeys(said)) or f"its own {kind}"
+    if not before.tasks:
+        return f"its own {kind}"
+    values = [_task_value(task, new) for task in before.tasks]
+    texts = [f"each call's own {kind}" if value is None else amount(value) for value in values]
+    return " or ".join(dict.fromkeys(texts))
 
 
-def _own(task: LockOptions, override: Override) -> int | tuple[Rate, ...] | None:
+def _task_value(task: LockOptions, override: Override) -> int | tuple[Rate, ...] | None:
     """The task's value of the override's kind; ``None`` if a callable decides that."""
     if kind_of(override) == "limit":
         return None if callable(task.lock_limit) else task.terms.limit
     return None if callable(task.lock_rate) else task.terms.rates or ()
 
 
-def _on_ceiling(tasks: Sequence[LockOptions], ceiling: Override) -> Iterator[str]:
+def _warnings_on_ceiling(tasks: Sequence[LockOptions], ceiling: Override) -> Iterator[str]:
     """A line if the operator may have meant to raise something, which a ceiling never does."""
     kind = kind_of(ceiling)
-    own = [_own(task, ceiling) for task in tasks]
+    values = [_task_value(task, ceiling) for task in tasks]
+    fixed = [value for value in values if value]  # without callables, and tasks that have no rate
+    are_all_fixed = len(fixed) == len(tasks) and bool(tasks)
+    has_callable = None in values
     ceiling_only = (
         "An override for a whole task is only an upper bound. To raise values, add --raise"
     )
-    if own and all(value and _keeps_within(value, ceiling.value) for value in own):
+    if are_all_fixed and all(_keeps_within(value, ceiling.value) for value in fixed):
         fact = f"The new {kind} has no effect, because the task's own {kind} is not higher"
         yield with_details(fact, ceiling_only)
-    elif None in own or any(_pace(value) < _pace(ceiling.value) for value in own if value):
+    elif has_callable or any(_pace(value) < _pace(ceiling.value) for value in fixed):
         yield with_details(f"Calls that have a lower {kind} will keep it", ceiling_only)
 
 
@@ -236,30 +248,30 @@ def _pace(value: int | tuple[Rate, ...]) -> float:
     return value if isinstance(value, int) else min(rate.starts / rate.period for rate in value)
 
 
-def _describe_lock_overrides(locks: Locks, name: str, like: Sequence[Override] = ()) -> list[str]:
-    """Lines on the overrides of single locks of this name; with ``like``, only of those kinds."""
-    keys = (status.key for status in locks._statuses() if name_and_digest(status.key)[0] == name)
+def _describe_lock_overrides(locks: Locks, name: str, new: Sequence[Override] = ()) -> list[str]:
+    """Lines on the overrides of single locks of this name; with ``new``, only of those kinds."""
+    keys = (status.key for status in locks._statuses() if lock_name_of(status.key) == name)
     found = with_limits(locks, [LockSnapshot(key, None) for key in keys if not is_wildcard(key)])
-    kinds = {kind_of(override) for override in like}
-    own = []
+    new_kinds = {kind_of(override) for override in new}
+    overridden = []
     for status in found:
-        own_kinds = {kind_of(one) for one in status.overrides if not one.is_of_task}
+        kinds = {kind_of(override) for override in status.overrides if not override.is_of_task}
+        if new_kinds:
+            kinds &= new_kinds
         if kinds:
-            own_kinds &= kinds
-        if own_kinds:
-            own.append(status)
-    if not own:
+            overridden.append(status)
+    if not overridden:
         return []
-    lines = describe_overrides(own[:MOST_NAMED], of_task=False)
-    if len(own) > MOST_NAMED:
+    lines = describe_overrides(overridden[:MOST_NAMED], of_task=False)
+    if len(overridden) > MOST_NAMED:
         lines.append(
             remedy("To see the others", singleton_command("list", "--task", shorten(name)))
         )
-    count = "1 lock keeps its" if len(own) == 1 else f"{len(own)} locks keep their"
+    count = "1 lock keeps its" if len(overridden) == 1 else f"{len(overridden)} locks keep their"
     return [with_details(f"{count} own override, which takes precedence over the task's:", *lines)]
 
 
-def _on_dropped_calls(tasks: Sequence[LockOptions]) -> Iterator[str]:
+def _warnings_on_dropped_calls(tasks: Sequence[LockOptions]) -> Iterator[str]:
     """A line for each task whose calls do not just wait until the new values let them in."""
     for task in tasks:
         subject = f"Calls of {task.task_name} that exceed the limit or the rate"
@@ -274,7 +286,7 @@ def _on_dropped_calls(tasks: Sequence[LockOptions]) -> Iterator[str]:
             yield f"{subject} fail after waiting {task.lock_wait_timeout:g} s (lock_wait_timeout)"
 
 
-def _on_workers(app: Any, name: str, seconds: float) -> Iterator[str]:
+def _warnings_on_workers(app: Any, name: str, seconds: float) -> Iterator[str]:
     """A line if a worker would ignore the override, or if that is unknown."""
     setups = setups_unless_down(app, name, seconds)
     if setups is None:

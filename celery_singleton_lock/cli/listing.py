@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, name_and_digest
+from ..locking.keys import is_wildcard, lock_name_of
 from ..views import LockSnapshot
 from .calls import reserved_calls
 from .common import Subcommand, as_json, fetch_arguments, more_queues, timeout
@@ -207,12 +207,12 @@ def _filtered(
 
     The state "dead" filters nothing here: the caller has to ask the workers for that.
     """
-    names = {name_and_digest(status.key)[0] for status in found}
+    names = {lock_name_of(status.key) for status in found}
     wanted_names = _meant(ctx, task, names, _lock_name(ctx.obj.app, task, names))
     workers = {one for status in found for one in status.workers}
     wanted_workers = _meant(ctx, worker, workers, worker)
     for status in found:
-        if wanted_names is not None and name_and_digest(status.key)[0] not in wanted_names:
+        if wanted_names is not None and lock_name_of(status.key) not in wanted_names:
             continue
         if wanted_workers is not None and not any(one in wanted_workers for one in status.workers):
             continue

@@ -11,7 +11,7 @@ from celery.exceptions import CeleryCommandException
 
 from ..errors import Holder
 from ..inspection import Locks
-from ..locking.keys import name_and_digest
+from ..locking.keys import lock_name_of, name_and_digest
 from ..locking.stores.workflows import WorkflowStatus
 from ..options.parsing import named_lock_options
 from ..views import LockSnapshot
@@ -33,7 +33,7 @@ RENEWS = "renews"
 #: The run held its lock when that was read, and has released it since.
 ENDED = "ended"
 #: A lock is renewed after a third of its ttl. If less than this part is left, a renewal was missed.
-RENEWED = 0.55
+LEAST_TTL_LEFT = 0.55
 #: Seconds between two looks at a lock whose worker does not answer.
 POLL_INTERVAL = 0.5
 #: What a command adds if it cannot ask the workers whether the holders are alive.
@@ -154,8 +154,8 @@ class RunStates:
             return finding[0]
         if flow.is_first_run_on and not flow.running and not flow.queued:
             return self._of_run(status)
-        ttl = min(self._ttls.get(name_and_digest(status.key)[0], [math.inf]))
-        has_heartbeat = (flow.idle_for or 0.0) < ttl * (1 - RENEWED)
+        ttl = min(self._ttls.get(lock_name_of(status.key), [math.inf]))
+        has_heartbeat = (flow.idle_for or 0.0) < ttl * (1 - LEAST_TTL_LEFT)
         if flow.running and has_heartbeat:
             return RUNS
         first = self._of_run(status) if flow.is_first_run_on else GONE
@@ -203,7 +203,10 @@ class RunStates:
                 "The workflow appears to be dead: none of its tasks is sending heartbeats",
                 "No queued step was found in the broker or on a worker" if flow.queued else "",
             )
-            parts.append(self._findings.get(name, (DEAD, dead if run_state == DEAD else ""))[1])
+            text = dead if run_state == DEAD else ""
+            if name in self._findings:
+                _, text = self._findings[name]
+            parts.append(text)
             if run_state != WAITS:  # else a worker keeps the lock for that step
                 parts.append(
                     f"It has been idle for {span(flow.idle_for or 0.0)}, and its lock expires in "
@@ -224,7 +227,7 @@ class RunStates:
             status: The lock.
             look: Returns the lock by now, with the same ``holder`` if that still has it.
         """
-        give_up_at = time.monotonic() + _left(status) * (1 if self._can_ask else 1 - RENEWED)
+        give_up_at = time.monotonic() + _left(status) * (1 if self._can_ask else 1 - LEAST_TTL_LEFT)
         while time.monotonic() < give_up_at:
             if self._can_ask and self.of(status) != SILENT:
                 break
@@ -249,7 +252,7 @@ class RunStates:
         ttl = min(self._ttls[name])
         if status.holder and not status.holder.task_id:  # lock(app, name) has the app's ttl
             ttl = min(ttl, named_lock_options(self._app, name, count=0).lock_ttl)
-        return _left(status) < ttl * RENEWED
+        return _left(status) < ttl * LEAST_TTL_LEFT
 
 
 def _has_moved(then: WorkflowStatus, now: WorkflowStatus, seconds: float) -> bool:

@@ -16,12 +16,13 @@ from ..escaping import escape, shorten, strip_quotes
 from ..inspection import Locks
 from ..locking.keys import (
     is_wildcard,
+    lock_name_of,
     lock_of_call,
     lock_told_by,
     name_and_digest,
     named_lock_key,
     queued_key,
-    wildcard_keys,
+    wildcard_key,
 )
 from ..locking.stores.base import LockStatus
 from ..views import LockSnapshot, with_seats
@@ -162,7 +163,7 @@ def _with_part(
 ) -> Iterator[tuple[str, str | None]]:
     """The locks whose key begins with the text, and the holders whose id does."""
     text = strip_quotes(typed).removesuffix("\u2026").rstrip(".")
-    in_use = {name_and_digest(status.key)[0] for status in held}
+    in_use = {lock_name_of(status.key) for status in held}
     before, _, begin = text.rpartition(":")
     names = matching_names(app, before.removeprefix("queued:"), in_use).values()
     for status in held:
@@ -208,7 +209,7 @@ def find_key(locks: Locks, typed: str) -> str:
     # Exit code 1 if the text names several locks, or looks like the "name:digest" of a free one.
     # Anything else is a usage error, also what begins like a whole key: a valid one returned above.
     is_like_key = typed.startswith(f"{locks.key_prefix}{{")
-    is_like_short_form = ":" in strip_quotes(typed, has_end=True) and not is_like_key
+    is_like_short_form = ":" in strip_quotes(typed, strip_punctuation=True) and not is_like_key
     if named or is_like_short_form:
         raise command_error(message)
     raise click.UsageError(message)
@@ -229,13 +230,13 @@ def key_or_wildcard(app: Any, typed: str) -> str:
     """The key of the lock that a text names. For a whole task, a key with the digest ``*``."""
     locks = Locks(app)
     if name := find_lock_name(app, typed):
-        return wildcard_keys(locks.key_prefix, name)[0]
+        return wildcard_key(locks.key_prefix, name)
     try:
         return find_key(locks, typed)
     except click.ClickException as error:
         meant = matching_names(app, typed, TaskPauses(app).lock_names())
         if name := only_lock_name(typed, meant):
-            return wildcard_keys(locks.key_prefix, name)[0]
+            return wildcard_key(locks.key_prefix, name)
         if not isinstance(error, click.UsageError):
             raise
         hint = TaskPauses(app).hint(typed)
@@ -355,7 +356,7 @@ def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | No
     ``None`` if that is no valid key of this app, or is probably a typo for one of ``found``, the
     locks that are in use.
     """
-    text = strip_quotes(typed, has_end=True)
+    text = strip_quotes(typed, strip_punctuation=True)
     if is_wildcard(text):
         return None
     # lock_told_by() returns its argument only if that has the form of a lock key of this app.
@@ -371,21 +372,22 @@ def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | No
     # The hash tag, such as {7}, follows from the digest. Rebuild the key to check it.
     rebuilt_key = named_lock_key(prefix, *name_and_digest(key))
     is_valid = key in (rebuilt_key, queued_key(rebuilt_key))
-    begin = name_and_digest(key)[1][:SHOWN]  # a known lock that begins alike is probably meant
+    _, digest = name_and_digest(key)
+    begin = digest[:SHOWN]  # a known lock that begins alike is probably meant
     is_alone = not any(name_and_digest(status.key)[1].startswith(begin) for status in found)
     return key if is_valid and is_alone else None
 
 
 def _like(typed: str, found: Sequence[LockSnapshot]) -> list[LockSnapshot]:
     """The locks to suggest if the text names none: those of that task id, or of a similar name."""
-    names = {name_and_digest(status.key)[0] for status in found}
-    text = strip_quotes(typed, has_end=True)
+    names = {lock_name_of(status.key) for status in found}
+    text = strip_quotes(typed, strip_punctuation=True)
     by_task_id = [status for status in found if any(one.task_id == text for one in status.holders)]
     if by_task_id:
         return by_task_id
     in_text = [name for name in names if name and name in text]
     meant = in_text or names_like(text, names) or names_like(text.rpartition(":")[0], names)
-    return [status for status in found if name_and_digest(status.key)[0] in meant]
+    return [status for status in found if lock_name_of(status.key) in meant]
 
 
 def _candidates(typed: str, found: Sequence[LockStatus | LockSnapshot]) -> str:

@@ -9,7 +9,7 @@ import click
 
 from ..app.task_pauses import TaskPause, is_of_task
 from ..escaping import shorten
-from ..locking.keys import is_wildcard, name_and_digest
+from ..locking.keys import is_wildcard, lock_name_of
 from ..locking.stores.base import Waiter
 from ..views import LockSnapshot
 from ..worker.remote_command import COMMAND
@@ -47,7 +47,7 @@ def print_locks(
     which ``found`` may have a lock with the digest ``*``.
     """
     if is_json:
-        pause = paused and task_pause_as_data(paused)
+        pause = task_pause_as_data(paused) if paused else None
         echo_json(
             ctx,
             {
@@ -80,7 +80,7 @@ def print_locks(
         echo(ctx, with_details(short(status.key), *details))
     echo(ctx, *describe_overrides([*tasks, *found[:MOST_NAMED]]))
     if len(found) > MOST_NAMED:
-        name = name_and_digest(found[0].key)[0]
+        name = lock_name_of(found[0].key)
         more = plural(len(found) - MOST_NAMED, "more lock")
         echo(ctx, remedy(f"To see {more}", singleton_command("list", "--task", shorten(name))))
 
@@ -118,7 +118,7 @@ def how_to_unblock(status: LockSnapshot, run_states: RunStates | None = None) ->
     parts = []
     if status.pause:
         is_whole_task = is_of_task(status.pause)
-        name = shorten(name_and_digest(status.key)[0])
+        name = shorten(lock_name_of(status.key))
         parts.append(_how_to_resume(name if is_whole_task else lock))
     dead = (e for e in status.per_holder() if run_states and is_alive(run_states.of(e)) is False)
     if holder := next((e.holder for e in dead if e.holder and e.holder.task_id), None):

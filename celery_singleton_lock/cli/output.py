@@ -14,7 +14,7 @@ import click
 from ..app.task_pauses import TaskPause
 from ..errors import Holder
 from ..escaping import escape, shorten
-from ..locking.keys import name_and_digest
+from ..locking.keys import lock_name_of, name_and_digest
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import UNLIMITED, Rate
 from ..locking.stores.workflows import Step, WorkflowStatus
@@ -24,7 +24,7 @@ from .layout import escaped, in_one_line, plural, suggest, with_details
 #: Characters of a digest that are shown: enough to distinguish ten thousand locks, as a rule.
 SHOWN = 8
 #: How many of a workflow's running steps a sentence names, and of its queued ones.
-NAMED = 3
+MOST_STEPS_NAMED = 3
 #: Where a command's context, and its JSON, have what it could not check.
 NOT_CHECKED = "not_checked"
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
@@ -105,7 +105,10 @@ def describe_steps(flow: WorkflowStatus) -> str:
     """How many steps of a workflow run and are queued, with the first few of each."""
 
     def some(count: int, state: str, steps: Sequence[Step]) -> str:
-        names = [f"{name}[{id_}]{f' on {at}' if at else ''}" for name, id_, at in steps[:NAMED]]
+        names = [
+            f"{name}[{id_}]{f' on {at}' if at else ''}"
+            for name, id_, at in steps[:MOST_STEPS_NAMED]
+        ]
         more = ", \u2026" if count > len(names) else ""
         return f"{count} {state}" + (f" ({', '.join(names)}{more})" if names else "")
 
@@ -172,7 +175,7 @@ def describe_overrides(found: Iterable[LockSnapshot], of_task: bool = True) -> l
     lines = {}
     for status in found:
         for override in status.overrides:
-            what = f"all locks of {shorten(name_and_digest(status.key)[0])}"
+            what = f"all locks of {shorten(lock_name_of(status.key))}"
             if not override.is_of_task:
                 what = short(status.key)
             if of_task or not override.is_of_task:

@@ -23,12 +23,17 @@ from ..options.limits import LONGEST, read_duration
 
 #: How many arguments of a call are tried in other spellings.
 MOST_SPELLED = 4
-#: How a text names a run, the surest first: in a log line, in a result, in Flower's address.
-_NAMING_RUNS = (
+#: How a text names a run, the surest way first.
+_TASK_ID_PATTERNS = (
+    # shop.report[ID], in Celery's log
     re.compile(r"\[([^][\s'\"]+)(?:\]|$)"),
+    # task ID on celery@host (pid 7), in our messages
     re.compile(r"\btask (\S+) on \S+ \(pid"),
+    # the key of a result, Flower's address, or <AsyncResult: ID>
     re.compile(r"celery-task-meta-([^\s'\"]+)|/task/([^\s'\"?]+)|AsyncResult: ([^\s>]+)"),
+    # "task_id": "ID", or task_id=ID
     re.compile(r"""task_?id['"]?\s*[:=]\s*['"]?([^\s'",}]+)"""),
+    # any UUID
     re.compile(r"\b([0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12})\b", re.I),
 )
 #: Characters that only look like a hyphen, and characters without a width. Chats put them in.
@@ -62,16 +67,22 @@ def task_ids(text: str) -> list[str]:
         click.UsageError: It names several runs.
     """
     clean = text.translate(_LIKE_ASCII)
-    for pattern in _NAMING_RUNS:
-        named = _distinct("".join(found) for found in pattern.findall(clean))
-        if len(named) > 1:
-            raise click.UsageError(f"Found several task ids. Pass only one: {', '.join(named)}")
-        if named:
-            break
-    lower = [word.lower() for word in named]
+    ids = _ids_in(clean)
+    if len(ids) > 1:
+        raise click.UsageError(f"Found several task ids. Pass only one: {', '.join(ids)}")
+    lower = [task_id.lower() for task_id in ids]
     stripped = strip_quotes(clean).strip("<>(){}[]*#!?|")
-    others = [strip_quotes(clean), stripped, strip_quotes(stripped, has_end=True)]
-    return _distinct([text, *others, *lower, *named])
+    others = [strip_quotes(clean), stripped, strip_quotes(stripped, strip_punctuation=True)]
+    return _distinct([text, *others, *lower, *ids])
+
+
+def _ids_in(text: str) -> list[str]:
+    """The task ids that the first matching pattern finds."""
+    for pattern in _TASK_ID_PATTERNS:
+        groups = [group for match in pattern.finditer(text) for group in match.groups()]
+        if groups:
+            return _distinct(groups)
+    return []
 
 
 def names_like(text: str, known: Iterable[str]) -> list[str]:
@@ -81,10 +92,10 @@ def names_like(text: str, known: Iterable[str]) -> list[str]:
     other case; the last part, as ``report`` of ``shop.report``; any part.
     """
     known = list(known)
-    wanted = strip_quotes(text, has_end=True)
+    wanted = strip_quotes(text, strip_punctuation=True)
     if text in known:
         return [text]
-    if shortened := [name for name in known if name != shorten(name) == wanted]:
+    if shortened := [name for name in known if shorten(name) == wanted and name != wanted]:
         return shortened
     start, is_cut, end = wanted.replace("...", "\u2026").partition("\u2026")
     if is_cut and start and end:  # as a narrow terminal shows it
@@ -93,8 +104,12 @@ def names_like(text: str, known: Iterable[str]) -> list[str]:
     part = wanted.replace("\u2026", "...").strip(".").casefold()  # a terminal may have cut an end
     if same or not part:
         return same
-    ends = [name for name in known if f".{name.casefold()}".endswith((f".{part}", f"@{part}"))]
+    ends = [name for name in known if _has_last_part(name.casefold(), part)]
     return ends or [name for name in known if part in name.casefold()]
+
+
+def _has_last_part(name: str, part: str) -> bool:
+    return name == part or name.endswith((f".{part}", f"@{part}"))
 
 
 def parse_value(text: str) -> Any:
@@ -149,7 +164,8 @@ def _evaluated(node: ast.expr) -> Any:
 
 def parse_args(text: str) -> list[Any]:
     """Parse ``--args``: ``["May"]``, ``['May', None]``, ``("May",)``, ``[May]``, or one value."""
-    value = parse_value(text.rpartition(" {}")[0] or text)  # `list --args` adds empty kwargs: " {}"
+    before_kwargs, _, _ = text.rpartition(" {}")  # `list --args` shows empty kwargs after them
+    value = parse_value(before_kwargs or text)
     if isinstance(value, list):
         return value
     if isinstance(value, str) and re.fullmatch(r"\s*[\[(].*[\])]\s*", value, re.DOTALL):
@@ -167,14 +183,17 @@ def parse_kwargs(text: str) -> dict[str, Any]:
     value = parse_value(text)
     if isinstance(value, dict) and all(isinstance(name, str) for name in value):
         return value
-    inner = re.sub(r"^\s*\{|\}\s*$", "", str(value)) if isinstance(value, str) else ""
-    pairs = [re.split(r"[:=]", part, maxsplit=1) for part in inner.split(",") if part.strip()]
-    if not all(len(pair) == 2 and strip_quotes(pair[0]).isidentifier() for pair in pairs):
-        example = """'{"month": "May"}'"""
-        raise click.BadParameter(
-            f"{short_repr(text)} is not a JSON object. Use a value such as {example}"
-        )
-    return {strip_quotes(name): parse_value(strip_quotes(given)) for name, given in pairs}
+    if not value:  # such as None, for a call without keywords
+        return {}
+    if isinstance(value, str):
+        inner = re.sub(r"^\s*\{|\}\s*$", "", value)
+        pairs = [re.split(r"[:=]", part, maxsplit=1) for part in inner.split(",") if part.strip()]
+        if all(len(pair) == 2 and strip_quotes(pair[0]).isidentifier() for pair in pairs):
+            return {strip_quotes(name): parse_value(strip_quotes(given)) for name, given in pairs}
+    example = """'{"month": "May"}'"""
+    raise click.BadParameter(
+        f"{short_repr(text)} is not a JSON object. Use a value such as {example}"
+    )
 
 
 def parse_header(text: str) -> tuple[str, str]:
@@ -196,7 +215,7 @@ def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
     call = re.fullmatch(r"([^(]+)\((.*)\)", strip_quotes(text), re.DOTALL)
     if not call:
         return text, [], {}
-    name = re.sub(r"(?<=.)\.(?:delay|si?)$", "", call[1].rstrip())
+    name = re.sub(r"(?<=.)\.(?:delay|s|si)$", "", call[1].rstrip())
     source = f"f({call[2].translate(_CURLY)})"
     try:
         node = ast.parse(source, mode="eval").body
@@ -210,12 +229,13 @@ def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
         )
 
     # Not ast.get_source_segment(), which splits the source again for each argument.
-    data = source.encode()
-    starts = [0, 0, *itertools.accumulate(map(len, data.splitlines(keepends=True)))]
+    data = source.encode()  # the columns of a syntax tree count bytes
+    line_lengths = map(len, data.splitlines(keepends=True))
+    line_offsets = list(itertools.accumulate(line_lengths, initial=0))
 
     def value(argument: Any) -> Any:
-        begin = starts[argument.lineno] + argument.col_offset
-        end = starts[argument.end_lineno] + argument.end_col_offset
+        begin = line_offsets[argument.lineno - 1] + argument.col_offset
+        end = line_offsets[argument.end_lineno - 1] + argument.end_col_offset
         return parse_value(data[begin:end].decode())
 
     keywords = {keyword.arg or "**": value(keyword.value) for keyword in node.keywords}
@@ -243,7 +263,7 @@ def _spellings(value: Any) -> list[Any]:
     if type(value) is int:
         return [str(value)]
     if type(value) is float:
-        return [str(value), *([int(value)] if value.is_integer() else [])]
+        return [str(value), int(value)] if value.is_integer() else [str(value)]
     if not isinstance(value, str):
         return []
     meant = []
@@ -255,4 +275,5 @@ def _spellings(value: Any) -> list[Any]:
 
 def _distinct(texts: Iterable[str]) -> list[str]:
     """The texts without empty ones and duplicates. Of duplicates, the last one stays."""
-    return [text for text in dict.fromkeys(reversed([*texts])) if text][::-1]
+    last_first = dict.fromkeys(reversed(list(texts)))
+    return [text for text in reversed(last_first) if text]

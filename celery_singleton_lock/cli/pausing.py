@@ -11,7 +11,7 @@ from ..app.task_pauses import TaskPauses
 from ..errors import Holder
 from ..escaping import shorten
 from ..inspection import Locks
-from ..locking.keys import name_and_digest
+from ..locking.keys import lock_name_of
 from ..views import with_seats
 from .common import Subcommand, command_error, refusal_as_error, timeout
 from .fleet import Setup, no_worker_checked, setups_unless_down
@@ -107,9 +107,7 @@ def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
     """Lines on what may run although all locks of this name are paused."""
     locks = Locks(app)
     setups = setups_unless_down(app, name, seconds)
-    found = with_seats(
-        locks, (status for status in locks if name_and_digest(status.key)[0] == name)
-    )
+    found = with_seats(locks, (status for status in locks if lock_name_of(status.key) == name))
     count = sum(_may_run(holder, setups) for status in found for holder in status.holders)
     if count:
         subject = "1 task is" if count == 1 else f"{count} tasks are"
@@ -144,5 +142,5 @@ def _may_run(holder: Holder, setups: dict[str, Setup] | None) -> bool:
 def _still_paused(locks: Locks, name: str) -> Iterator[str]:
     """A line for each lock of this name that has a pause of its own."""
     for status in locks:
-        if status.pause and name_and_digest(status.key)[0] == name:
+        if status.pause and lock_name_of(status.key) == name:
             yield f"{short(status.key)} stays {describe_pause(status.pause)}"

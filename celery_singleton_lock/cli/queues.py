@@ -125,13 +125,13 @@ def _bound(channel: Any) -> Iterator[str]:
 
     That is every queue to which a task was sent, also by a call with ``queue=``.
     """
-    from ..locking.stores.redis.admin import LISTED, as_pattern
+    from ..locking.stores.redis.admin import KEYS_PER_SCAN, as_pattern
 
     client = redis_client(channel)
     prefix = channel.global_keyprefix
     tables = prefix + channel.keyprefix_queue % "*"
     # as_pattern() escapes glob characters, so the final "*" is left out of it.
-    for table in client.scan_iter(match=as_pattern(tables[:-1]) + "*", count=LISTED):
+    for table in client.scan_iter(match=as_pattern(tables[:-1]) + "*", count=KEYS_PER_SCAN):
         for binding in map(bytes_to_str, client.smembers(table)):
             name = binding.rpartition(channel.sep)[2]
             if "pidbox" not in name and not name.startswith("celeryev"):  # those of Celery itself

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from ..app.task_pauses import TaskPause, is_of_task
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, wildcard_keys
+from ..locking.keys import is_wildcard, wildcard_key
 from ..views import LockSnapshot, survey, with_limits, with_seats
 from .liveness import DEAD, GONE, SILENT, RunStates
 from .output import age, amount, precise_span, short, span
@@ -24,7 +24,7 @@ def all_locks(locks: Locks) -> tuple[list[LockSnapshot], list[TaskPause]]:
     statuses, paused, limited = survey(locks)
     tasks = {status.key: status for status in limited}
     for task_pause in paused:
-        key = wildcard_keys(locks.key_prefix, task_pause.lock_name)[0]
+        key = wildcard_key(locks.key_prefix, task_pause.lock_name)
         tasks[key] = tasks.get(key, LockSnapshot(key, None))._replace(pause=task_pause.pause)
     found = [*with_limits(locks, with_seats(locks, statuses)), *tasks.values()]
     return found, [task_pause for task_pause in paused if not task_pause.is_complete]

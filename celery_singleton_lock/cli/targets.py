@@ -13,7 +13,7 @@ from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError, KeyDerivationError
 from ..escaping import escape, shorten
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, name_and_digest
+from ..locking.keys import is_wildcard, lock_name_of
 from ..manual_lock import Lock, lock
 from ..views import LockSnapshot, lock_snapshot
 from ..worker.startup_warnings import tasks_that_lock
@@ -38,7 +38,7 @@ class Target(NamedTuple):
     @property
     def lock_name(self) -> str:
         """The name that the locks of its task have."""
-        return name_and_digest(self.key)[0]
+        return lock_name_of(self.key)
 
     @property
     def is_task(self) -> bool:
@@ -112,7 +112,7 @@ def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str |
     """The lock key of a call, for a command that changes something; ``None`` without arguments."""
     sources = {ctx.get_parameter_source(option) for option in ("args", "kwargs", "headers")}
     if not (arguments or ParameterSource.COMMANDLINE in sources):
-        name = parse_call(typed)[0]  # a pasted log line may end in parentheses too
+        name, _, _ = parse_call(typed)  # a pasted log line may end in parentheses too
         app = ctx.obj.app
         if name == typed or not matching_names(app, name, TaskPauses(app).lock_names()):
             return None
@@ -205,7 +205,7 @@ def _key(call: _Call) -> str:
     parameters = options.signature.parameters
     if isinstance(options.lock_args, tuple):  # of names
         # Just as many values as lock_args has names: take them for those parameters.
-        if len(args) == len(options.lock_args) < len(parameters) and not kwargs:
+        if len(args) == len(options.lock_args) and len(args) < len(parameters) and not kwargs:
             kwargs = dict(zip(options.lock_args, args, strict=True))
             args = ()
         # Pass None for omitted parameters that the signature requires and the key ignores.
@@ -254,9 +254,7 @@ def similar_lock_hints(call: _Call) -> Iterator[str]:
             yield f"Did you mean {shown}? {short(status.key)} is {ownership}"
             return
     held = [
-        candidate
-        for candidate in locks
-        if candidate.holder and name_and_digest(candidate.key)[0] == name
+        candidate for candidate in locks if candidate.holder and lock_name_of(candidate.key) == name
     ]
     if held:
         count = (

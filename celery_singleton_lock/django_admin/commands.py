@@ -9,7 +9,7 @@ from ..cli.layout import EscapedLines, suggest
 from ..cli.lookup import holder_name
 from ..cli.output import amount, short
 from ..escaping import shorten
-from ..locking.keys import is_wildcard, name_and_digest
+from ..locking.keys import is_wildcard, lock_name_of
 from ..views import LockSnapshot
 
 
@@ -64,5 +64,5 @@ def for_pause(lock: LockSnapshot) -> EscapedLines:
 def _subject(lock: LockSnapshot, is_whole_task: bool = False) -> str:
     """What to type for this lock, or for all locks of its task."""
     if is_whole_task or is_wildcard(lock.key):
-        return f"{shorten(name_and_digest(lock.key)[0])}:*"
+        return f"{shorten(lock_name_of(lock.key))}:*"
     return short(lock.key) if lock.is_in_use else lock.key  # nobody could look up a free one

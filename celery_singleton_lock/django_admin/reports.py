@@ -135,7 +135,7 @@ class Reports:
         found, partly_paused = all_locks(self._locks)
         self.warnings += [lines(describe_task(task_pause)) for task_pause in partly_paused]
         states, arguments = self._ask_about_holders(found)
-        words = [strip_quotes(word, has_end=True).casefold() for word in search.split()]
+        words = [strip_quotes(word, strip_punctuation=True).casefold() for word in search.split()]
         rows = []
         for lock in sorted(found, key=oldest_first):
             row = _make_row(lock, states, arguments)

@@ -327,7 +327,9 @@ def _keep_stopping(its_request: weakref.ref[BaseRequest]) -> None:
 
     def stop() -> None:
         with call.locks.refusals(_NOT_AT_ONCE).logged():
-            holder = call.matches_note(call.ask("asked")) and call.locks.store.holder(call.key)
+            if not call.matches_note(call.ask("asked")):
+                return
+            holder = call.locks.store.holder(call.key)
             if holder and holder.task_id not in (call.claimant.task_id, call.after):
                 call.stop_workflow()
 

@@ -45,16 +45,21 @@ from .canonical import (
 FORMAT_VERSION = 1
 BUCKETS = 64
 _DIGEST_SIZE = 20
-_LOCK = rf"{FORMAT_VERSION}:.*:(?:[0-9a-f]{{{_DIGEST_SIZE * 2}}}|\*)"
+_DIGEST = "[0-9a-f]{40}"
+#: ``{23}:``
+_BUCKET = r"\{\d+}:"
+#: ``1:shop.buy:0d5f…``, or with ``*`` for all locks of that name.
+_LOCK = rf"{FORMAT_VERSION}:.*:(?:{_DIGEST}|\*)"
 #: What follows the prefix in the keys of a lock and of its line: the bucket, then the lock.
 _LOCK_OF_KEY = re.compile(
-    rf"(\{{\d+}}:)(?:line:({_LOCK})(?::queue|:paused|:starts|:limit|:rate)?"
+    rf"({_BUCKET})(?:line:({_LOCK})(?::queue|:paused|:starts|:limit|:rate)?"
     rf"|((?:queued:)?{_LOCK}))\Z",
     re.DOTALL,
 )
-#: The key of a call's own entry. The first and the third group make up the key of its lock.
+_PREFIX = "[^{]*"
+#: The key of a call's own entry, such as ``singleton:{23}:first:1:shop.buy:0d5f…:77c1…``.
 _CALL_KEY = re.compile(
-    rf"([^{{]*\{{\d+}}:)(first|succeeded):({_LOCK}):[0-9a-f]{{{_DIGEST_SIZE * 2}}}", re.DOTALL
+    f"(?P<bucket>{_PREFIX}{_BUCKET})(?:first|succeeded):(?P<lock>{_LOCK}):{_DIGEST}", re.DOTALL
 )
 
 #: The values that count: by parameter name, or in the order named by ``lock_args``.
@@ -84,7 +89,9 @@ def bucket_keys(prefix: str) -> list[str]:
 
 def bucket_of(key: str) -> int:
     """The number of a key's bucket; 0 if a message has named a key without one."""
-    tag = key.partition("{")[2].partition("}")[0]
+    _, _, after_prefix = key.partition("{")
+    tag, _, _ = after_prefix.partition("}")
+    # Only four digits, because a message may name a tag that is too long for int().
     return int(tag[:4]) % BUCKETS if tag.isdecimal() else 0
 
 
@@ -94,7 +101,7 @@ def revoked_key(prefix: str) -> str:
 
 
 def recently_revoked_key(prefix: str) -> str:
-    """Likewise for the workers that have no backlogs, which record far fewer."""
+    """The key under which workers without backlogs record the task ids revoked most recently."""
     return f"{prefix}{{0}}:revoked:recent"
 
 
@@ -106,9 +113,8 @@ def backlogs_key(prefix: str, vhost: str) -> str:
 def lock_key(prefix: str, lock_name: str, canonical_values: Any) -> str:
     """The lock key for values in their canonical form."""
     text = encode([lock_name, canonical_values])
-    digest = blake2b(text.encode("ascii"), digest_size=_DIGEST_SIZE).digest()
-    bucket = digest[1] % BUCKETS  # as _bucket() finds it in the text
-    return f"{prefix}{{{bucket}}}:{FORMAT_VERSION}:{lock_name}:{digest.hex()}"
+    digest = blake2b(text.encode("ascii"), digest_size=_DIGEST_SIZE).hexdigest()
+    return named_lock_key(prefix, lock_name, digest)
 
 
 def _bucket(digest: str) -> int:
@@ -173,8 +179,8 @@ def _counted_values(
 def key_with_headers(key: str, headers: Mapping[str, Any]) -> str:
     """The lock key of a call whose arguments give ``key``, if these headers count too.
 
-    Without any, that is ``key`` itself. It is a second step, so that a worker can take it for a
-    call whose arguments only the caller can turn into a key.
+    Without any, that is ``key`` itself. Headers are hashed separately, so that a worker can add
+    them to a key which only the caller was able to derive.
 
     Raises:
         KeyDerivationError: A header has no canonical form.
@@ -183,7 +189,7 @@ def key_with_headers(key: str, headers: Mapping[str, Any]) -> str:
         return key
     name, digest = name_and_digest(key)
     try:
-        # As one text. The values of a call are a list or a dict, so none has the same digest.
+        # Hash a string. The arguments of a call are a list or a dict, so the two cannot collide.
         text = encode([digest, {header: _header_form(headers[header]) for header in headers}])
     except (NoCanonicalFormError, RecursionError, ValueError):
         reason = f"has a value for {' or '.join(headers)} that JSON cannot serialize"
@@ -206,9 +212,8 @@ def matches_lock_name(key: str, lock_name: str) -> bool:
 
     It has to read ``{<bucket>}:1:<lock name>:<digest>``, with the bucket of that digest.
     """
-    tag, _, rest = key.partition(f"}}:{FORMAT_VERSION}:{lock_name}:")
-    is_digest = len(rest) == _DIGEST_SIZE * 2 and set(rest) <= set("0123456789abcdef")
-    return is_digest and tag == f"{{{_bucket(rest)}"
+    digest = key_digest(key)
+    return bool(re.fullmatch(_DIGEST, digest)) and key == named_lock_key("", lock_name, digest)
 
 
 def sibling_key(key: str, what: str) -> str:
@@ -238,8 +243,10 @@ def wake_key(key: str, owner_token: str) -> str:
 def wakeups_key(key: str, process: str, is_per_bucket: bool) -> str:
     """The key of the list that wakes a process: for all locks, or for the bucket of this one."""
     if is_per_bucket:
-        return f"{key.partition('}')[0]}}}:calls:{process}"
-    return f"{key.partition('{')[0]}calls:{process}"
+        prefix_and_tag, _, _ = key.partition("}")
+        return prefix_and_tag + "}:calls:" + process
+    prefix, _, _ = key.partition("{")
+    return f"{prefix}calls:{process}"
 
 
 def message_key(key: str, what: str, digest: str) -> str:
@@ -277,7 +284,7 @@ def is_success_key(key: str) -> bool:
 def lock_of_call(key: str | None) -> str | None:
     """The lock key in a :func:`first_call_key` or a :func:`success_key`; else ``None``."""
     found = _CALL_KEY.fullmatch(key or "")
-    return found[1] + found[3] if found else None
+    return found["bucket"] + found["lock"] if found else None
 
 
 def call_digest(
@@ -316,9 +323,16 @@ def name_and_digest(key: str) -> tuple[str, str]:
     ``singleton:{23}:1:shop.buy:0d5f…`` gives ``("shop.buy", "0d5f…")``.
     """
     key = lock_of_call(key) or key
-    rest, _, digest = key.partition("}:")[2].rpartition(":")
-    _, _, name = rest.removeprefix("queued:").partition(":")
+    _, _, after_bucket = key.partition("}:")
+    version_and_name, _, digest = after_bucket.rpartition(":")
+    _, _, name = version_and_name.removeprefix("queued:").partition(":")
     return name, digest
+
+
+def lock_name_of(key: str) -> str:
+    """The lock name in a lock key, or in the key of a reservation."""
+    name, _ = name_and_digest(key)
+    return name
 
 
 def named_lock_key(prefix: str, name: str, digest: str) -> str:
@@ -326,10 +340,10 @@ def named_lock_key(prefix: str, name: str, digest: str) -> str:
     return f"{prefix}{{{_bucket(digest)}}}:{FORMAT_VERSION}:{name}:{digest}"
 
 
-def covers(meant: str, key: str) -> bool:
-    """Whether ``meant`` is this lock key, or stands for all locks with its name."""
-    is_for_all = is_wildcard(meant) and name_and_digest(meant)[0] == name_and_digest(key)[0]
-    return is_for_all or meant == key
+def covers(pattern: str, key: str) -> bool:
+    """Whether ``pattern`` is this lock key, or stands for all locks with its name."""
+    is_for_all = is_wildcard(pattern) and lock_name_of(pattern) == lock_name_of(key)
+    return is_for_all or pattern == key
 
 
 def wildcard_of(key: str) -> str:
@@ -340,6 +354,11 @@ def wildcard_of(key: str) -> str:
 def wildcard_keys(prefix: str, name: str) -> list[str]:
     """The keys that together stand for all locks with this name: one for each bucket."""
     return [f"{bucket}{FORMAT_VERSION}:{name}:*" for bucket in bucket_keys(prefix)]
+
+
+def wildcard_key(prefix: str, name: str) -> str:
+    """The one of :func:`wildcard_keys` by which commands refer to all locks with this name."""
+    return wildcard_keys(prefix, name)[0]
 
 
 def is_wildcard(key: str) -> bool:
@@ -438,10 +457,11 @@ class _BoundArguments:
             # Leave out the error itself, because its message may quote an argument. Name the line
             # in the user's callable, even if a library that it calls has raised the error. A
             # builtin has no line.
-            user_frames = traceback.extract_tb(error.__traceback__)[1:2]
+            _, *user_frames = traceback.extract_tb(error.__traceback__)
             how = f"raised {type_name(error)}"
-            how += "".join(f" at {frame.filename}:{frame.lineno}" for frame in user_frames)
-            if isinstance(error, TypeError) and not user_frames:
+            if user_frames:
+                how += f" at {user_frames[0].filename}:{user_frames[0].lineno}"
+            elif isinstance(error, TypeError):
                 how = "does not accept the arguments of this call"
             raise KeyDerivationError(self._task_name, "lock_args(...)", how) from None
         return chosen if isinstance(chosen, tuple) else (chosen,)

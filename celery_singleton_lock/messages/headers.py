@@ -176,7 +176,7 @@ class Waiting:
     @property
     def is_only_delayed_by_outage(self) -> bool:
         """Whether it was requeued for an outage of the store, and has never waited for its lock."""
-        return 0 < self.requeues == self.outage_requeues and not self.place
+        return self.requeues > 0 and self.requeues == self.outage_requeues and not self.place
 
     @property
     def grace(self) -> float:

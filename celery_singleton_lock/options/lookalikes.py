@@ -115,7 +115,7 @@ def warn_of_lookalikes(
     for name, its_tasks in tasks_by_attribute.items():
         if advice := _suggestion(name):
             yield f"{name} of {join_names(its_tasks)} has no effect on the lock. {advice}"
-    yield from _on_settings(app)
+    yield from _warnings_on_settings(app)
 
 
 def _own_names(task_class: type) -> Iterator[str]:
@@ -164,7 +164,7 @@ def option_like(name: str) -> str | None:
     return known[near[0]] if near else max(continued, key=len, default=None)
 
 
-def _on_settings(app: Any) -> Iterator[str]:
+def _warnings_on_settings(app: Any) -> Iterator[str]:
     """Warnings for settings spelled so that they are not read, such as ``lock_ttl``."""
     full_names = {name.removeprefix("singleton_"): name for name in SETTINGS}
     about_locks = {

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Union
 
 from ..errors import ConfigurationError, Holder, LockHeldError
+from ..locking.stores.constants import is_same_task_id
 
 #: Seconds before a run that was requeued tries again: at first, and at most. With Redis
 #: as the broker, its message is unacknowledged in a worker meanwhile. So the longest delay has to
@@ -84,7 +85,7 @@ class Conflict:
     @property
     def is_with_itself(self) -> bool:
         """Whether the holder has the same task id and has not finished, as after a redelivery."""
-        return self.holder.task_id == self.task_id != "" and not self.is_holder_over
+        return is_same_task_id(self.holder.task_id, self.task_id) and not self.is_holder_over
 
     @property
     def is_rate_limited(self) -> bool:
@@ -149,7 +150,7 @@ class SkipRepeat(Skip):
 
 
 class FailRepeat(Fail):
-    """The same under "fail"."""
+    """The run fails, because an equal call has succeeded within its window."""
 
     log_line = "Task %s[%s] failed: an equal call with the lock %s has already %s"
 

@@ -34,7 +34,8 @@ def _declared_signature(task_class: Any) -> inspect.Signature:
     """Inspect the task's ``run``: its signature without ``self``, with mutable defaults copied."""
     run = inspect.getattr_static(task_class, "run")
     if isinstance(run, partialmethod):
-        return inspect.signature(run.__get__(object(), task_class))
+        bound = run.__get__(object(), task_class)  # to a dummy, so that self is left out
+        return inspect.signature(bound)
     function = getattr(run, "__func__", run)
     signature = inspect.signature(function)
     parameters = list(signature.parameters.values())
@@ -51,10 +52,11 @@ def _takes_self(function: Any, parameters: Sequence[inspect.Parameter]) -> bool:
     """
     outer_parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
     first = next(iter(outer_parameters), None)
-    if not parameters or first is None:
-        return bool(parameters)
-    # A decorator that takes the task as a parameter of its own may not pass it on to the body. One
-    # that takes *args does.
+    if not parameters:
+        return False
+    if first is None:
+        return True
+    # A wrapper(task, ...) might keep the task to itself, while a wrapper(*args) passes it on.
     is_passed_on = first.kind is first.VAR_POSITIONAL
     return is_passed_on or parameters[0].name in (first.name, "self")
 
@@ -105,17 +107,18 @@ def check_takes_arguments(
     except ValueError:  # some built-in functions have no signature
         return
     parameters = body.parameters.values()
+    # Simulate a call in which each value is the name of its parameter, to see where it lands.
     args = [
         parameter.name
         for parameter in parameters
-        if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
     ]
     kwargs = {
         parameter.name: parameter.name
         for parameter in parameters
         if parameter.kind is parameter.KEYWORD_ONLY
     }
-    # With *args or **kwargs, calls may bring what else the callable needs.
+    # A task with *args or **kwargs may get more arguments than these, so allow missing ones.
     bind = signature.bind_partial if Parameters(body).is_variadic else signature.bind
     try:
         bound = bind(*args, **kwargs).arguments

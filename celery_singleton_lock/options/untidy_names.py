@@ -19,34 +19,42 @@ _COMMENT = re.compile(r"(^|\s)#(\s|$)|\s#\D")
 _UNSET = "none", "null"
 
 
-def on_untidy_settings(app: Any) -> Iterator[str]:
+def warnings_on_untidy_settings(app: Any) -> Iterator[str]:
     """A warning for each such setting."""
     prefix = "singleton_key_prefix"
     headers = "singleton_lock_headers"
-    yield from _on_names(own_setting(app, prefix), f"The setting {setting_name(app, prefix)}")
-    yield from _on_headers(own_setting(app, headers), f"The setting {setting_name(app, headers)}")
+    yield from _warnings_on_names(
+        own_setting(app, prefix), f"The setting {setting_name(app, prefix)}"
+    )
+    yield from _warnings_on_headers(
+        own_setting(app, headers), f"The setting {setting_name(app, headers)}"
+    )
     if own_setting(app, "singleton_store_url"):
         return
     for name in "result_backend_transport_options", "broker_transport_options":
         options = app.conf.get(name) or {}
         origin = f"The global_keyprefix in {setting_name(app, name)}"
-        yield from _on_names(options.get("global_keyprefix"), origin)
+        yield from _warnings_on_names(options.get("global_keyprefix"), origin)
 
 
-def on_untidy_options(task_class: Any) -> Iterator[str]:
+def warnings_on_untidy_options(task_class: Any) -> Iterator[str]:
     """A warning for each such option of a task."""
-    checks = {"lock_name": _on_names, "lock_args": _on_names, "lock_headers": _on_headers}
+    checks = {
+        "lock_name": _warnings_on_names,
+        "lock_args": _warnings_on_names,
+        "lock_headers": _warnings_on_headers,
+    }
     for option, check in checks.items():
         yield from check(declared_option(task_class, option), f"{option} of task {task_class.name}")
 
 
-def _on_names(value: Any, origin: str) -> Iterator[str]:
+def _warnings_on_names(value: Any, origin: str) -> Iterator[str]:
     for text in _texts(value):
         if _has_stray_words(text) or strip_quotes(text) != text or not text.isprintable():
             yield _warning(text, origin)
 
 
-def _on_headers(value: Any, origin: str) -> Iterator[str]:
+def _warnings_on_headers(value: Any, origin: str) -> Iterator[str]:
     """Quotes and white space only separate these names, but each word counts as one."""
     for text in filter(_has_stray_words, _texts(value)):
         yield _warning(text, origin)

@@ -434,7 +434,7 @@ def _first_result(task: Any, options: LockOptions, key: str, holder: Holder) -> 
         extra=log_fields(task.name, "", key),
     )
     timetable = TIMETABLE.get(task.app)  # only in a user's tests
-    eager_result = timetable and timetable.shared_result(holder.task_id)
+    eager_result = timetable.shared_result(holder.task_id) if timetable else None
     result = cast(SingletonResult, eager_result or task.AsyncResult(holder.task_id))
     result.is_duplicate = True
     result.holder = holder

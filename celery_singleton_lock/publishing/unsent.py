@@ -43,7 +43,7 @@ def if_failed(undo: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def if_held_back(task: Any, task_id: str, undo: Callable[[], object]) -> Iterator[None]:
-    """Likewise, but ``undo`` is called if the block ends without an error and without a message.
+    """A block that publishes. If it ends without an error and without a message, call ``undo``.
 
     What the other class returns does not tell. It may return ``None`` for a call that it has sent,
     or a result for one that it has not.

@@ -28,11 +28,12 @@ from .timetable import Timetable
 #: The settings that say which store an app has.
 _ADDRESS = ("singleton_store_url", "singleton_store_confirm", "singleton_key_prefix")
 #: The methods that need an answer from the store.
-_VERBS = LockStore.__abstractmethods__ - {"close", "__str__"}
-_VERBS |= {"agree", "seats", "note_delayed", "newer_delayed", "run_operation"}
-_VERBS |= {"back_off", "set_override", "end_override", "limits"}
-_VERBS |= {"run_operations", "report_steps", "admit", "stop_steps", "workflows"}
-_VERBS |= {"record_success", "find_success", "call_keys"}
+_STORE_METHODS = LockStore.__abstractmethods__ - {"close", "__str__"}
+_STORE_METHODS |= {"agree", "seats", "run_operation", "run_operations"}
+_STORE_METHODS |= {"note_delayed", "newer_delayed"}  # debouncing
+_STORE_METHODS |= {"back_off", "set_override", "end_override", "limits"}  # rates and overrides
+_STORE_METHODS |= {"report_steps", "admit", "stop_steps", "workflows"}  # workflows
+_STORE_METHODS |= {"record_success", "find_success", "call_keys"}  # duplicate windows
 
 
 @contextmanager
@@ -79,8 +80,8 @@ def settings(app: Any, **values: Any) -> Iterator[None]:
     is_other_store = any(
         own_setting(app, name) != values[name] for name in _ADDRESS if name in values
     )
-    # Also as the user has spelt them: in upper case, or with the namespace, which Celery before 5.7
-    # reads first.
+    # Also set each value under the name that the app uses: in upper case, or with the namespace,
+    # which Celery before 5.7 reads first.
     values |= {setting_name(app, name): value for name, value in values.items()}
     changes = settings_changes(app)  # the dict to which app.conf writes
     before = {name: changes[name] for name in values if name in changes}
@@ -134,7 +135,7 @@ def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
     _check_enabled(lock.app)
     lock = copy(lock)
     lock._options = replace(lock._options, lock_rate=None)
-    if seats is None:
+    if seats is None:  # without features, because one of them would ask a callable for the limit
         lock._options = replace(lock._options, lock_limit=1, features=())
     elif seats < 1:
         raise ConfigurationError(f"held() needs seats to be at least 1, not {seats}")
@@ -187,17 +188,18 @@ def lose(lock: Lock) -> None:
     Raises:
         AssertionError: Neither a task in this process nor a workflow holds the lock.
     """
-    # In another thread, as in production: the error that stops a body is raised in the body's own.
-    # It can be raised in any Python code, and would leave the locks of ``threading`` broken. So the
-    # other thread gets its key only when this one has nothing left to do but to wait, in C.
+    # Another thread takes the lock away, as in production, and may raise an error in this one. In
+    # the Python code of ``threading``, that error would leave a mutex locked. So the other thread
+    # gets the key only when all that is left to do here is SimpleQueue.get(), which is C code.
     locks = AppLocks.of(lock.app)
-    key: SimpleQueue[str] = SimpleQueue()
-    done: SimpleQueue[Future[bool]] = SimpleQueue()
-    with ThreadPoolExecutor(1) as elsewhere:
-        elsewhere.submit(lambda: locks.invalidate(key.get())).add_done_callback(done.put)
-        key.put(lock.key)
-        is_lost = done.get()
-    if not is_lost.result():
+    key_queue: SimpleQueue[str] = SimpleQueue()
+    done_queue: SimpleQueue[Future[bool]] = SimpleQueue()
+    with ThreadPoolExecutor(1) as executor:
+        future = executor.submit(lambda: locks.invalidate(key_queue.get()))
+        future.add_done_callback(done_queue.put)
+        key_queue.put(lock.key)
+        done_queue.get()
+    if not future.result():
         raise AssertionError(f"Cannot lose {lock.key}, because no task in this process holds it")
 
 
@@ -251,7 +253,7 @@ def store_away(app: Any) -> Iterator[None]:
     with ExitStack() as stack:
         # After the block, record that the store answers again ("": about no lock in particular).
         stack.callback(locks.outages.record_success, "")
-        for verb in _VERBS.intersection(dir(locks.store)):
+        for verb in _STORE_METHODS.intersection(dir(locks.store)):
             stack.enter_context(patch.object(locks.store, verb, raise_error))
         yield
 

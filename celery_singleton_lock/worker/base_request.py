@@ -63,7 +63,7 @@ class BaseRequest(ReportingRequest):
 
     @property
     def may_have_its_lock(self) -> bool:
-        """Whether the lock may be kept for this run: since its publish, or for it as a retry."""
+        """Whether the lock was reserved when the run was sent, or may be held for it as a retry."""
         is_reserved = read_reserved_key(self.delivery.headers) == self.delivery.key
         return bool(self.request_dict.get("retries") or is_reserved)
 
@@ -80,8 +80,9 @@ class BaseRequest(ReportingRequest):
             with without_forks():
                 is_result_ignored = ignores_result(self.task, vars(request_context(self)))
             may_expire = self.expires is not None
+            key = ""  # not the run's own, which may come from the arguments of an earlier attempt
             return options.call_fingerprint(
-                "", self.args, self.kwargs, is_result_ignored, may_expire
+                key, self.args, self.kwargs, is_result_ignored, may_expire
             )
         except Exception as error:  # noqa: BLE001 -- no message may end the worker
             logger.debug(
@@ -103,8 +104,8 @@ class BaseRequest(ReportingRequest):
     def _pass_to_child(self) -> None:
         """Put the :class:`Delivery` into what Celery sends to the process of the body."""
         # In the properties, because these reach the child and, unlike headers, do not go out with a
-        # retry. As a plain tuple, because to pickle an instance of a class costs half as much as
-        # all that Celery sends.
+        # retry. As a plain tuple, because an instance of a class would make pickling the request
+        # about 50% slower.
         sent = self.request_dict
         sent["properties"] = {**sent["properties"], DELIVERY: tuple(self.delivery)}
 
@@ -131,7 +132,7 @@ class BaseRequest(ReportingRequest):
         raise NotImplementedError
 
     def give_up(self) -> None:
-        """The run will not start. Does nothing if it has."""
+        """The run will not start. Does nothing if it has started already."""
         raise NotImplementedError
 
     def note_end(self, will_run_again: bool = False, is_refused: bool = False) -> None:
@@ -150,8 +151,11 @@ class BaseRequest(ReportingRequest):
         options = self.lock_options
         if options is None:
             return None
-        if not key and self.worker_pid and (of_child := self.child_key(self.worker_pid)):
-            return Claim(*of_child, options.lock_ttl)
+        if not key and self.worker_pid:
+            of_child = self.child_key(self.worker_pid)
+            if of_child:
+                key, owner_token = of_child
+                return Claim(key, owner_token, options.lock_ttl)
         key = key or self._derived_key(options, locks.address.key_prefix)
         return Claim(key, self._owner_token, options.lock_ttl) if key else None
 
@@ -166,7 +170,7 @@ class BaseRequest(ReportingRequest):
             return None  # the child gets the same error, and the run fails with it
 
     def release_in_store(self, claim: Claim, mark: Mark | None) -> bool:
-        """Release the lock of a run whose child is dead. ``may_wait``: it may still be in line."""
+        """Release the lock of a run whose child is dead, or else its place in line."""
         store = AppLocks.of(self.app).store
         return store.release(claim.key, claim.owner_token, may_wait=True, mark=mark)
 
@@ -181,11 +185,11 @@ class BaseRequest(ReportingRequest):
         for reserved in read_reserved_keys(headers):
             locks.cancel(reserved, self.id, options.lock_min_hold_from_start)
         has_tried = is_retried or self.request_dict.get("retries")
-        is_held = options.lock_on_retry == "hold" and has_tried
-        is_for_copy = options.lock_scope == "one_in_total"
-        # The lock may also be kept for this run because it is the newest. A run with a place
-        # has to leave the line.
-        if not (is_held or is_for_copy or waiting.place or options.policy.latest_wins):
+        is_kept_for_retry = options.lock_on_retry == "hold" and has_tried
+        may_be_kept_for_redelivery = options.lock_scope == "one_in_total"
+        may_be_kept_for_newest = options.policy.latest_wins
+        may_be_kept = is_kept_for_retry or may_be_kept_for_redelivery or may_be_kept_for_newest
+        if not may_be_kept and not waiting.place:
             return
         claim = self.lock_claim(locks)
         if claim is not None:

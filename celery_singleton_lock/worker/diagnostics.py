@@ -19,7 +19,7 @@ from ..options.lock_options import LockOptions, is_enabled
 from ..options.names import LATER_OPTIONS
 from .pools import pool_name, pool_named
 from .received import running
-from .startup_warnings import on_setup, tasks_that_lock
+from .startup_warnings import tasks_that_lock, warnings_on_setup
 
 PACKAGES = ("celery-singleton-lock", "celery", "kombu", "redis")
 #: Seconds that the lock store has to answer. A worker's main loop waits for that long.
@@ -101,7 +101,7 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
         "lock_limits": {name: limit for name, limit in limits.items() if limit != 1},
         "knows_task_pauses": True,
         "pauses_hand_overs": True,  # a run that was handed its lock does not start in a pause
-        "concerns": list(on_setup(worker)),
+        "concerns": list(warnings_on_setup(worker)),
     }
 
 

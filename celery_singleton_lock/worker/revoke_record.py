@@ -152,7 +152,7 @@ class RevokeRecord:
         if not published_at and request.request_dict["delivery_info"]["redelivered"]:
             return True
         place = request.waiting.place
-        arrival = place and arrival_of(place, request.delivery.owner_token)
+        arrival = arrival_of(place, request.delivery.owner_token) if place else 0
         known_since = (published_at, arrival / 1_000_000, time.time())
         return bool(min(filter(None, known_since)) < revoked_at + REUSABLE_AFTER)
 

@@ -18,11 +18,11 @@ from ..options.lock_options import LockOptions
 from ..options.lookalikes import warn_of_lookalikes, warn_of_missing_bases
 from ..options.names import add_namespace
 from ..options.policies import POLICIES
-from ..options.untidy_names import on_untidy_options, on_untidy_settings
+from ..options.untidy_names import warnings_on_untidy_options, warnings_on_untidy_settings
 from .pools import Pool, pool_name, pool_named
 
 #: How many tasks a warning in the worker's log names at most.
-NAMED = 3
+MOST_NAMED = 3
 #: Packages whose pools are known to call a task's hooks.
 POOLS = ("celery", "celery_aio_pool")
 
@@ -30,60 +30,60 @@ POOLS = ("celery", "celery_aio_pool")
 Names = Callable[[Sequence[Any]], str]
 
 
-def on_tasks(worker: Any) -> Iterator[str]:
+def warnings_on_tasks(worker: Any) -> Iterator[str]:
     """Warnings for the log of a worker that is about to start, one line each."""
-    lines = list(_on_tasks(worker, partial(_names, most=NAMED)))
+    lines = list(_all_task_warnings(worker, partial(_names, most=MOST_NAMED)))
     # Not for ``doctor``, which would then always fail, although there may be nothing to correct.
     with worker.app.connection_for_read() as connection:  # does not connect
-        lines += _on_untested_broker(connection)
+        lines += _warnings_on_untested_broker(connection)
     return (add_namespace(worker.app, line) for line in lines)
 
 
-def on_setup(worker: Any) -> Iterator[str]:
+def warnings_on_setup(worker: Any) -> Iterator[str]:
     """All warnings, each with the names of all tasks, for ``celery singleton doctor``.
 
     They include some that would be too much for the log at each start.
     """
     lines = [
         *warn_of_missing_bases(worker.app),
-        *_on_tasks(worker, _names),
-        *_on_losses(worker.app, _names),
-        *on_untidy_settings(worker.app),
+        *_all_task_warnings(worker, _names),
+        *_warnings_on_losses(worker.app, _names),
+        *warnings_on_untidy_settings(worker.app),
     ]
     for task in tasks_that_lock(worker.app):
-        lines += on_untidy_options(type(task))
+        lines += warnings_on_untidy_options(type(task))
     if are_loggers_muted():
         lines.append(f"{MUTED}. {TO_UNMUTE}")
     return (add_namespace(worker.app, line) for line in lines)
 
 
-def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
+def _all_task_warnings(worker: Any, names: Names) -> Iterator[str]:
     """The warnings that both the worker's log and ``doctor`` show. ``names`` formats task names."""
     from ..app.django_cache import warn_of_shared_caches  # it imports redis-py
 
     app = worker.app
     tasks = tasks_that_lock(app)
-    yield from _on_bodies_without_lock(worker, tasks, names)
+    yield from _warnings_on_bodies_without_lock(worker, tasks, names)
     pool = pool_named(pool_name(worker.pool_cls))
     if not pool.enforced(worker.time_limit):
-        yield from on_missing_time_limits(pool, tasks, app.amqp.queues.consume_from, names)
+        yield from warnings_on_missing_time_limits(pool, tasks, app.amqp.queues.consume_from, names)
     with app.connection_for_read() as connection:  # does not connect
         transport = connection.transport.driver_type
-    yield from _on_waiting(app, tasks, transport == "amqp", names)
+    yield from _warnings_on_waiting(app, tasks, transport == "amqp", names)
     if transport == "amqp":
-        yield from _on_delayed_delivery(app, tasks, names)
+        yield from _warnings_on_delayed_delivery(app, tasks, names)
     if transport == "redis":
         visibility = read_visibility_timeout(app.conf.broker_transport_options)
-        yield from _on_visibility(worker, tasks, visibility, names)
-    yield from _on_schedules(tasks)
-    yield from _on_shared_rates(tasks, names)
-    yield from _on_shared_headers(tasks, names)
-    yield from _on_interrupts(worker, pool, tasks, names)
+        yield from _warnings_on_visibility(worker, tasks, visibility, names)
+    yield from _warnings_on_schedules(tasks)
+    yield from _warnings_on_shared_rates(tasks, names)
+    yield from _warnings_on_shared_headers(tasks, names)
+    yield from _warnings_on_interrupts(worker, pool, tasks, names)
     yield from warn_of_lookalikes(app, tasks, names)
     yield from warn_of_shared_caches(app)
 
 
-def _on_untested_broker(connection: Any) -> Iterator[str]:
+def _warnings_on_untested_broker(connection: Any) -> Iterator[str]:
     """Say what an untested broker means. Its URL may have a secret, so name its transport."""
     if is_untested(connection):
         yield (
@@ -96,7 +96,9 @@ def _on_untested_broker(connection: Any) -> Iterator[str]:
         )
 
 
-def _on_interrupts(worker: Any, pool: Pool, tasks: Sequence[Any], names: Names) -> Iterator[str]:
+def _warnings_on_interrupts(
+    worker: Any, pool: Pool, tasks: Sequence[Any], names: Names
+) -> Iterator[str]:
     """Warn if a busy worker does not receive the call that should interrupt one of its runs."""
     conf = worker.app.conf
     queues = worker.app.amqp.queues.consume_from
@@ -121,7 +123,7 @@ def _on_interrupts(worker: Any, pool: Pool, tasks: Sequence[Any], names: Names) 
         )
 
 
-def _on_schedules(tasks: Sequence[Any]) -> Iterator[str]:
+def _warnings_on_schedules(tasks: Sequence[Any]) -> Iterator[str]:
     """Warn of a window or a minimum hold that reaches to the task's next scheduled call."""
     for task in tasks:
         options = task._singleton_options
@@ -143,7 +145,7 @@ def _on_schedules(tasks: Sequence[Any]) -> Iterator[str]:
                 )
 
 
-def _on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:
+def _warnings_on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:
     """Warn of tasks that share a lock name, but not their rate."""
     by_name: dict[str, dict[Any, list[Any]]] = {}
     for task in tasks:
@@ -160,7 +162,7 @@ def _on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:
             )
 
 
-def _on_shared_headers(tasks: Sequence[Any], names: Names) -> Iterator[str]:
+def _warnings_on_shared_headers(tasks: Sequence[Any], names: Names) -> Iterator[str]:
     """Warn of tasks that share a lock name, but not their ``lock_headers``."""
     for lock_name in sorted({task.lock_name for task in tasks if task.lock_headers}):
         sharing = [task for task in tasks if task.lock_name == lock_name]
@@ -177,7 +179,9 @@ def _task_rate(task: Any) -> str:
     return getattr(rate, "__name__", "a callable") if callable(rate) else repr(rate)
 
 
-def _on_bodies_without_lock(worker: Any, tasks: Sequence[Any], names: Names) -> Iterator[str]:
+def _warnings_on_bodies_without_lock(
+    worker: Any, tasks: Sequence[Any], names: Names
+) -> Iterator[str]:
     """Warn of custom strategies and pools: they may not call ``before_start``, which locks."""
     own = [task for task in tasks if task.Strategy != Task.Strategy]
     if own:
@@ -196,7 +200,7 @@ def _on_bodies_without_lock(worker: Any, tasks: Sequence[Any], names: Names) -> 
         )
 
 
-def on_missing_time_limits(
+def warnings_on_missing_time_limits(
     pool: Pool, tasks: Sequence[Any], queues: Collection[str], names: Names | None = None
 ) -> Iterator[str]:
     """Warn of the tasks that have no hard limit of their own which ``pool`` enforces.
@@ -242,7 +246,9 @@ def _configured_queue(task: Any) -> str | None:
     return str(getattr(queue, "name", queue)) if queue else None
 
 
-def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> Iterator[str]:
+def _warnings_on_waiting(
+    app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names
+) -> Iterator[str]:
     """Warn of settings that make waiting runs poll for their lock, not wait in the worker."""
 
     def requeue_advice(waiting: Sequence[Any]) -> str:
@@ -274,7 +280,7 @@ def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> 
         )
 
 
-def _on_delayed_delivery(app: Any, tasks: Sequence[Any], names: Names) -> Iterator[str]:
+def _warnings_on_delayed_delivery(app: Any, tasks: Sequence[Any], names: Names) -> Iterator[str]:
     """Warn of debounced tasks whose calls RabbitMQ holds back. Celery 5.5 has brought that."""
     if not (has_quorum_queues(app) and app.conf.get("broker_native_delayed_delivery_queue_type")):
         return
@@ -300,7 +306,7 @@ def _may_wait(task: Any) -> bool:
     return not (policy.drops_duplicates or policy.latest_wins)
 
 
-def _on_visibility(
+def _warnings_on_visibility(
     worker: Any, tasks: Sequence[Any], visibility: float, names: Names
 ) -> Iterator[str]:
     """Warn of time limits and retry delays above the Redis broker's visibility timeout."""
@@ -326,7 +332,7 @@ def _on_visibility(
         )
 
 
-def _on_losses(app: Any, names: Names) -> Iterator[str]:
+def _warnings_on_losses(app: Any, names: Names) -> Iterator[str]:
     """Warn of policies that a callable must not return, and of runs that a kill would lose."""
     tasks = tasks_that_lock(app)
     for name in POLICIES:

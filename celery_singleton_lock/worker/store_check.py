@@ -1,7 +1,7 @@
 """Tests a worker's lock store: before the pool starts, or as soon as the store is up.
 
-A store that is set up wrongly stops the worker, because waiting would not help. One that is down
-must not, because the app's other tasks do not need it (R13).
+A store that is set up wrongly stops the worker, because waiting would not help. If the store is
+only down, the worker starts anyway, because the app's other tasks do not need it (R13).
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ RETRY_IF_DOWN = 1.0
 RETRY_IF_WRONG = 5.0
 
 #: Errors with which a Redis answers while it is full, busy or incomplete.
-_PASSING = re.compile(
+_TRANSIENT_ERRORS = re.compile(
     r"\b(OOM|maxmemory|BUSY|MISCONF|CLUSTERDOWN|MASTERDOWN|TRYAGAIN|NOREPLICAS)\b"
 )
 #: Errors that count as a failure to connect, although a server has answered.
-_WRONG = re.compile(
+_SETUP_ERRORS = re.compile(
     r"invalid (username-)?password|without any password|[Aa]uthenticat|has no master named"
     r"|CERTIFICATE_|WRONG_VERSION_NUMBER|Protocol Error|DB index|unknown command"
     r"|is (not )?a (Redis|replica)|returned no credentials"
@@ -48,15 +48,15 @@ def is_outage(error: Exception) -> bool:
         return False
     text = str(error)
     if error.is_refused:
-        return bool(_PASSING.search(text))
-    return not _WRONG.search(text)
+        return bool(_TRANSIENT_ERRORS.search(text))
+    return not _SETUP_ERRORS.search(text)
 
 
 def check_now(worker: Any) -> bool:
     """Test the store, or note that it is unchecked if it is down. Log warnings about the setup.
 
     Returns:
-        False if only the broker knows the store's address, and is down.
+        False if the store's address has to come from the broker, and the broker is down.
 
     Raises:
         SingletonError: The setup is wrong.
@@ -74,17 +74,17 @@ def check_now(worker: Any) -> bool:
             "Redis URL, or start the worker with --pool threads or --pool solo"
         )
     for options in _lock_options(worker.app):
-        locks.check_store(options)
+        locks.check_store_supports(options)
     try:
-        _check(worker.app)
+        _probe_store(worker.app)
     except StoreError as error:
-        if locks.address.stands_in_for or not is_outage(error):
+        if locks.address.fallback_error or not is_outage(error):
             raise
         locks.shared.status.is_unchecked = True
         logger.warning("%s. Starting anyway: tasks that need a lock wait until it is up", error)
         locks.outages.record("check", error)
     locks.store.close()  # the first children that are forked need not inherit a connection
-    for line in startup_warnings.on_tasks(worker):
+    for line in startup_warnings.warnings_on_tasks(worker):
         logger.warning(line)
     return True
 
@@ -101,7 +101,7 @@ def _keep_checking(app: Any) -> None:
     logged_cause = None
     while not locks.is_stopping():
         try:
-            _check(app)
+            _probe_store(app)
         except Exception as error:  # noqa: BLE001 -- without this thread, tasks wait for ever
             if is_outage(error):
                 time.sleep(RETRY_IF_DOWN)
@@ -113,11 +113,11 @@ def _keep_checking(app: Any) -> None:
             time.sleep(RETRY_IF_WRONG)
         else:
             with without_forks():
-                locks.outages.record("check", None)
+                locks.outages.record("check", error=None)  # the outage is over
             return
 
 
-def _check(app: Any) -> None:
+def _probe_store(app: Any) -> None:
     locks = AppLocks.of(app)
     locks.check(_lock_options(app))
     concerns = locks.store.concerns()

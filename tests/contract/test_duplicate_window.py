@@ -363,4 +363,4 @@ def test_a_users_own_store_is_refused(office):
     locks = AppLocks.of(office.app)
 
     with patch.object(locks, "store", object()), pytest.raises(Exception, match="cannot record"):
-        locks.check_store(office.buy._singleton_options)
+        locks.check_store_supports(office.buy._singleton_options)

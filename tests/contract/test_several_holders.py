@@ -45,7 +45,7 @@ def ask(store, key):
 
 @pytest.fixture
 def one_is_dead(ask, monkeypatch):
-    monkeypatch.setattr(alive, "RENEWED", 10.0)  # of a ttl of 30 s
+    monkeypatch.setattr(alive, "LEAST_TTL_LEFT", 10.0)  # of a ttl of 30 s
     ask("3.first")
     ask("3.second", THERE, ttl=200.0)
 

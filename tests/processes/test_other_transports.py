@@ -17,7 +17,7 @@ from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.messages.requeueing import RequeueError
 from celery_singleton_lock.worker.other_brokers import HandBack
-from celery_singleton_lock.worker.startup_warnings import on_setup, on_tasks
+from celery_singleton_lock.worker.startup_warnings import warnings_on_setup, warnings_on_tasks
 from messages import Hands
 from other_transports import NOLOAD, TRANSPORTS, url_of
 
@@ -200,10 +200,10 @@ def test_a_worker_warns_once_that_its_broker_is_untested(url, name):
     app = Celery("tests", set_as_current=False, broker=url)
     worker = SimpleNamespace(app=app, pool_cls=prefork.TaskPool, time_limit=60, soft_time_limit=0)
 
-    lines = list(on_tasks(worker))
+    lines = list(warnings_on_tasks(worker))
 
     assert [line.partition(" is untested")[0] for line in lines] == [f"The broker {name}"] * bool(
         name
     )
     assert "secret" not in str(lines)
-    assert not list(on_setup(worker))  # doctor would exit with 1 for ever
+    assert not list(warnings_on_setup(worker))  # doctor would exit with 1 for ever

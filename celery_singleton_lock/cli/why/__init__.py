@@ -14,7 +14,7 @@ import click
 from ...app.task_pauses import TaskPause
 from ...escaping import shorten, strip_quotes
 from ...inspection import Locks
-from ...locking.keys import name_and_digest
+from ...locking.keys import lock_name_of
 from ...views import LockSnapshot, survey, with_limits, with_seats
 from ..common import EXIT_FAILURE, Subcommand, as_json, timeout
 from ..layout import lines, with_details
@@ -52,7 +52,7 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
     Exits with 1 if the task is not found.
     """
     app = ctx.obj.app
-    typed = strip_quotes(task_id, has_end=True)
+    typed = strip_quotes(task_id, strip_punctuation=True)
     if not typed:
         raise click.UsageError("Pass a task id or a task name")
     locks, paused, meant = _locks_named(app, task_id)
@@ -100,14 +100,14 @@ def _locks_named(
 
     Also returns the pause of their whole task, and the names that the text may mean.
     """
-    typed = strip_quotes(text, has_end=True)
+    typed = strip_quotes(text, strip_punctuation=True)
     is_run = re.search(r"\[|\btask |[0-9a-f]{8}-", text)  # "name[id]", "task id", or a UUID
     if is_run and not matching_names(app, typed, ()):
         return [], None, {}
     locks = Locks(app)
     found, pauses, limited = survey(locks)
-    tasks = {name_and_digest(status.key)[0]: status for status in limited}
-    in_use = {name_and_digest(status.key)[0] for status in found} | {
+    tasks = {lock_name_of(status.key): status for status in limited}
+    in_use = {lock_name_of(status.key) for status in found} | {
         task_pause.lock_name for task_pause in pauses
     }
     meant = matching_names(app, typed, {*in_use, *tasks}, any_part)
@@ -119,7 +119,7 @@ def _locks_named(
         name = find_lock_name(app, text)
     paused = next((task_pause for task_pause in pauses if task_pause.lock_name == name), None)
     if name:
-        named = [status for status in found if name_and_digest(status.key)[0] == name]
+        named = [status for status in found if lock_name_of(status.key) == name]
     else:
         named = match_locks(text, found, locks.key_prefix)
     whole = [tasks[name]] if name in tasks else []

@@ -14,7 +14,7 @@ from celery.exceptions import CeleryCommandException
 
 from ...app.task_pauses import TaskPauses
 from ...inspection import Locks
-from ...locking.keys import name_and_digest
+from ...locking.keys import lock_name_of
 from ...locking.stores.base import Waiter, new_waiter
 from ...locking.stores.terms import HEAD_START
 from ...views import LockSnapshot, lock_snapshot, with_limits
@@ -141,16 +141,16 @@ class LineSearch:
 
     def _workflow_lock(self, status: LockSnapshot) -> LockSnapshot | None:
         """The lock of the run's workflow, if ``status`` seems to be closed as its inner lock."""
-        name = name_and_digest(status.key)[0]
+        name = lock_name_of(status.key)
         is_held = status.holder and status.holder.task_id
-        alike = [lock for lock in self._found if name_and_digest(lock.key)[0] == name]
+        alike = [lock for lock in self._found if lock_name_of(lock.key) == name]
         found = [] if is_held else workflows_with_step(self._locks, alike, self._run.is_meant)
         named = (lock_snapshot(self._locks, lock.key) for lock, _ in found)
         return next((lock for lock in named if lock.pause or lock.is_rate_limited), None)
 
     def _more_urgent(self, key: str, waiter: Waiter) -> int:
         """How many calls in backlogs have a higher priority than this run, if that counts."""
-        tasks = TaskPauses(self._app).tasks_with_lock_name(name_and_digest(key)[0])
+        tasks = TaskPauses(self._app).tasks_with_lock_name(lock_name_of(key))
         if all(task.lock_order == "arrival" for task in tasks):
             return 0
         urgency = round((waiter.since * 1_000_000 - waiter.number) / HEAD_START)

@@ -104,10 +104,15 @@ class Search:
         """Add the workflows that the run is a step of. The store also knows a step that is lost."""
         steps = workflows_with_step(self._locks, self._found, self._run.is_meant)
         # The last step of self.replace() has the id of the first run, and so has a retry.
-        steps = [e for e in steps if e[0].holder and e[0].holder.task_id != self._run.task_id]
+        steps = [
+            (status, step)
+            for status, step in steps
+            if status.holder and status.holder.task_id != self._run.task_id
+        ]
         if not steps:
             return answer
-        answer = answer or step_not_found(steps[0][1], self._can_read_queues(), self._run.can_ask)
+        _, first_step = steps[0]
+        answer = answer or step_not_found(first_step, self._can_read_queues(), self._run.can_ask)
         run_states = RunStates(self._app, [status for status, _ in steps], self._run.seconds)
         return as_step(answer, [(status, run_states.describe(status)) for status, _ in steps])
 

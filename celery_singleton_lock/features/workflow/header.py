@@ -11,7 +11,12 @@ from typing import Any, NamedTuple
 
 from ...app.hooks import LockKeys
 from ...escaping import get_logger
-from ...locking.keys import matches_lock_name, name_and_digest, named_lock_key
+from ...locking.keys import (
+    lock_name_of,
+    matches_lock_name,
+    name_and_digest,
+    named_lock_key,
+)
 from ...locking.stores.terms import secret_in
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow
 from ...messages.headers import has_valid_terms
@@ -84,7 +89,7 @@ def choose_keys(workflows: Iterable[Workflow], key: str) -> LockKeys:
     """
     for flow in workflows:
         digest = blake2b(f"{flow.key} {flow.owner_token}".encode(), digest_size=20).hexdigest()
-        inner = named_lock_key(flow.key.partition("{")[0], name_and_digest(flow.key)[0], digest)
+        inner = named_lock_key(flow.key.partition("{")[0], lock_name_of(flow.key), digest)
         if key in (flow.key, inner):
             return LockKeys(flow.key, inner)
     return LockKeys(key, key)

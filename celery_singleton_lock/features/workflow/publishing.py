@@ -12,7 +12,7 @@ from celery.signals import after_task_publish, before_task_publish
 
 from ...errors import SingletonError
 from ...escaping import get_logger, task_id_str
-from ...locking.keys import name_and_digest
+from ...locking.keys import lock_name_of
 from ...locking.stores.workflows import Workflow, step_name
 from ...messages.delivery import new_message_id
 from ...messages.headers import AFTER, PINNED_KEY
@@ -96,7 +96,7 @@ def _with_same_lock(
     options = getattr(task, "_singleton_checked", None)
     if not isinstance(options, LockOptions):
         return []
-    named = [flow for flow in workflows if name_and_digest(flow.key)[0] == options.lock_name]
+    named = [flow for flow in workflows if lock_name_of(flow.key) == options.lock_name]
     args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, Mapping) else body[:2]
     with suppress(SingletonError):  # its run gets the same error
         if named and (call := make_call(task, args, kwargs, headers=headers)):

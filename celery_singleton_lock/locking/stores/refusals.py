@@ -24,7 +24,7 @@ LASTING = 5.0
 #: Seconds without an attempt, after which the error may have been fixed unnoticed.
 FORGOTTEN_AFTER = 600.0
 #: For how many subjects an error is remembered.
-REMEMBERED = 1000
+MOST_REMEMBERED = 1000
 
 #: AMQP's reply code for a missing permission.
 ACCESS_REFUSED = 403
@@ -111,7 +111,7 @@ class Refusals:
                 self._troubles[cause] = trouble
             trouble.last_at = now
             trouble.has_worked = False
-            if len(trouble.failing) < REMEMBERED:
+            if len(trouble.failing) < MOST_REMEMBERED:
                 trouble.failing.update(subjects)
             # A refusal that is back within moments has to last first. Otherwise work that fails
             # and succeeds in turn, as when memory is nearly full, would warn every time.

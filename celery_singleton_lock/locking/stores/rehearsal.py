@@ -73,7 +73,7 @@ def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collectio
     wanted = sorted(
         {sample for name, kinds in locks for sample in _sample_keys(prefix, name, kinds)}
     )
-    line = bucket_and_line(key)[1]
+    _, line = bucket_and_line(key)
     try:
         store.agree(buckets)
         if ours:
@@ -85,7 +85,7 @@ def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collectio
         _park_one_run(store, key)
     except StoreError as error:
         if ours and error.is_refused and re.search(r"\bkeys?\b", str(error)):
-            counters = (bucket_and_line(bucket)[0] for bucket in buckets)
+            counters = (counter for counter, _ in map(bucket_and_line, buckets))
             _name_refused_key(ours, (*counters, key, line, ours.box_of("check", key), *wanted))
         raise
     return ahead
@@ -94,7 +94,7 @@ def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collectio
 def _sample_keys(prefix: str, lock_name: str, kinds: Collection[str]) -> Iterator[str]:
     """One key of each kind that a lock of this name can have."""
     key = lock_key(prefix, lock_name, ())
-    line = bucket_and_line(key)[1]
+    _, line = bucket_and_line(key)
     yield from (key, line, f"{line}:queue", message_key(key, "done", "0"))
     yield from (sibling_key(key, kind) for kind in kinds)
 

@@ -72,7 +72,7 @@ PLAIN = Terms()
 def terms_in(owner_token: str) -> Terms:
     """The terms in an owner token."""
     may_have_terms = "." in owner_token or "/" in owner_token  # faster than the pattern
-    found = may_have_terms and _TOKEN.fullmatch(owner_token)
+    found = _TOKEN.fullmatch(owner_token) if may_have_terms else None
     if not found:
         return PLAIN
     return Terms(int(found[1] or 0), None if found[2] is None else rates_in(found[2]))
@@ -80,7 +80,9 @@ def terms_in(owner_token: str) -> Terms:
 
 def secret_in(owner_token: str) -> str:
     """An owner token without its terms."""
-    return owner_token.rpartition(".")[2].partition("/")[0]
+    _, _, after_limit = owner_token.rpartition(".")
+    secret, _, _ = after_limit.partition("/")
+    return secret
 
 
 def with_urgency(text: str, urgency: int) -> str:
@@ -90,7 +92,7 @@ def with_urgency(text: str, urgency: int) -> str:
 
 def urgency_in(text: str) -> int:
     """The urgency in an owner token, or in the name of a backlog."""
-    found = "^" in text and _URGENCY.search(text)
+    found = _URGENCY.search(text) if "^" in text else None
     return int(found[1]) if found else 0
 
 

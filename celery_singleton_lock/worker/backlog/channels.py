@@ -122,7 +122,7 @@ class Channels:
     def cancel_all(self) -> None:
         """End all consumers, and wait until no message is on its way to them."""
         while self._consumers:
-            old = self._consumers.popitem()[1]
+            _, old = self._consumers.popitem()
             old.channel.basic_cancel(old.tag)
 
 

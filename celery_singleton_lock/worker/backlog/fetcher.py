@@ -15,7 +15,7 @@ from typing import Any
 
 from celery.worker import state
 
-from ...locking.keys import name_and_digest
+from ...locking.keys import lock_name_of
 from ...locking.stores.terms import UNLIMITED
 from ..brokers.base import Backlog
 from ..brokers.prefetch import pool_size
@@ -220,7 +220,7 @@ class Fetcher:
         # A quarter, because it still has what it has fetched while there were fewer backlogs.
         window = min(per_slot * self._slots, self._room_for(backlog) // 4 // count)
         # With late acks, the calls that run count too.
-        running = min(self._late_limits.get(name_and_digest(backlog.key)[0], 0), self._slots)
+        running = min(self._late_limits.get(lock_name_of(backlog.key), 0), self._slots)
         return max(window, running + 1)
 
     def _load(self, backlog: Backlog, window: int) -> float:

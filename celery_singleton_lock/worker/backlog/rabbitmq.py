@@ -21,7 +21,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from amqp.exceptions import NotFound, PreconditionFailed
 from kombu.messaging import Producer
@@ -63,6 +63,12 @@ ACKS_TAKE = 0.3
 PRIORITY = "singleton_priority"
 #: The arguments of a queue that its backlogs have too.
 _INHERITED = ("x-queue-type", "x-quorum-initial-group-size", "x-delivery-limit")
+
+
+class _QueueStatus(NamedTuple):
+    #: Those that wait, without those that a consumer has.
+    messages: int
+    consumers: int
 
 
 def backlog_queue_name(backlog: Backlog) -> str:
@@ -185,15 +191,16 @@ class RabbitMQ(Broker):
                 logger.debug("Could not close the connection for backlogs: %r", error)
             own.collect()
 
-    def _find(self, name: str) -> tuple[int, int] | None:
-        """How many messages of a queue wait, and how many consumers it has, if it exists."""
+    def _find(self, name: str) -> _QueueStatus | None:
+        """The status of a queue, if it exists."""
         try:
-            return tuple(self._channel("look").queue_declare(name, passive=True)[1:])
+            _, messages, consumers = self._channel("look").queue_declare(name, passive=True)
         except NotFound:
             return None
+        return _QueueStatus(messages, consumers)
 
-    def _status(self, name: str) -> tuple[int, int]:
-        return self._find(name) or (0, 0)
+    def _status(self, name: str) -> _QueueStatus:
+        return self._find(name) or _QueueStatus(messages=0, consumers=0)
 
     # --- the list of backlogs ---
 
@@ -204,7 +211,9 @@ class RabbitMQ(Broker):
         # count each reading as a failed delivery.
         arguments = {"x-queue-type": "classic", "x-single-active-consumer": True}
         arguments |= {"x-message-ttl": seconds * 1000, "x-expires": seconds * 2000}
-        self._channel("look").queue_declare(name, False, True, False, False, arguments=arguments)
+        self._channel("look").queue_declare(
+            name, durable=True, auto_delete=False, arguments=arguments
+        )
         return name
 
     def _read_listed_keys(self, name: str) -> list[str]:
@@ -243,7 +252,7 @@ class RabbitMQ(Broker):
         return {b for b, age in (self._record.exchange() or {}).items() if age < IN_USE_FOR}
 
     def _count(self, backlogs: Iterable[Backlog]) -> dict[Backlog, int]:
-        return {backlog: self._status(backlog_queue_name(backlog))[0] for backlog in backlogs}
+        return {backlog: self._status(backlog_queue_name(backlog)).messages for backlog in backlogs}
 
     def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
         known = self._listed(queues) | self._recorded() | self._in_use
@@ -291,10 +300,10 @@ class RabbitMQ(Broker):
     # --- moves ---
 
     def length(self, queue: str) -> int:
-        return self._status(queue)[0]
+        return self._status(queue).messages
 
     def is_attended(self, backlog: Backlog) -> bool:
-        return self._status(backlog_queue_name(backlog))[1] > 0
+        return self._status(backlog_queue_name(backlog)).consumers > 0
 
     def add(self, calls: Sequence[Call]) -> None:
         now = time.monotonic()
@@ -323,7 +332,7 @@ class RabbitMQ(Broker):
         try:
             # In the transaction of the calls, so that none is in a backlog that is not listed.
             self._list(backlog, self._declare_list(backlog.queue))
-            declare(name, False, True, False, False, arguments=arguments)  # durable
+            declare(name, durable=True, auto_delete=False, arguments=arguments)  # durable
         except PreconditionFailed as error:
             if "inequivalent" not in str(error):  # such as a limit for the number of queues
                 raise BacklogRefusedError(str(error)) from error
@@ -347,7 +356,8 @@ class RabbitMQ(Broker):
         name = backlog_queue_name(backlog)
         surplus: list[int] = []
         # RabbitMQ cannot be asked for so many bytes, so this guesses how many calls that is.
-        if not (count := min(count, self._step.get(backlog, 1), self._status(name)[0])):
+        count = min(count, self._step.get(backlog, 1), self._status(name).messages)
+        if not count:
             return []
         messages = map(_with_priority, self._get(name, count))
         calls = (Call(m, backlog, Waiting.from_headers(m.headers)) for m in messages)
@@ -367,7 +377,7 @@ class RabbitMQ(Broker):
                 try:
                     self._own.drain_events(timeout=0.1)
                 except TimeoutError:
-                    if not self._status(name)[0]:  # workers were quicker
+                    if not self._status(name).messages:  # workers were quicker
                         break
             if not received:
                 break

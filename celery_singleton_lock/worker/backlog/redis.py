@@ -427,7 +427,11 @@ class Redis(Broker):
             prefix = tag_prefix(backlog)
             is_due = float(fields[f"{prefix}since"]) < restored_before
             while is_due and time.monotonic() < give_up_at:
-                is_due = not self._count([backlog])[backlog] and self._run(_TAKE, (prefix, 0))[1]
+                if self._count([backlog])[backlog]:
+                    break
+                _, has_more = self._run(_TAKE, (prefix, 0))
+                if not has_more:
+                    break
         return dict.fromkeys(backlogs, True)
 
     # --- in a worker's main loop ---

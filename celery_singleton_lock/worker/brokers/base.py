@@ -179,7 +179,8 @@ class Broker:
         with self._connection.clone() as connection:
             connection.ensure_connection(max_retries=0)
             with suppress(*connection.channel_errors):  # some transports have no empty queues
-                return int(connection.default_channel.queue_declare(queue, passive=True)[1])
+                _, messages, _ = connection.default_channel.queue_declare(queue, passive=True)
+                return int(messages)
         return 0
 
     def add(self, calls: Sequence[Call]) -> None:

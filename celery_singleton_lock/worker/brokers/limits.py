@@ -77,7 +77,7 @@ def declared_ack_timeout(queue: Any) -> int:
 def known_ack_timeout(consumer: Any, queue_name: str) -> float:
     """Seconds for which a message from this queue may stay unacknowledged, as far as is known."""
     queue = consumer.app.amqp.queues.get(queue_name)
-    declared = queue is not None and declared_ack_timeout(queue) / 1000
+    declared = 0.0 if queue is None else declared_ack_timeout(queue) / 1000
     return min(BROKER_LIMITS.get(consumer).ack_timeout or DEFAULT, declared or DEFAULT)
 
 

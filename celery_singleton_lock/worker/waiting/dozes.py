@@ -75,7 +75,9 @@ class Dozes:
         """Those of these locks that have no doze, or one that is over."""
         now = self._clock()
         with self._mutex:
-            self._alert_until = dict(until for until in self._alert_until.items() if until[1] > now)
+            self._alert_until = {
+                key: until for key, until in self._alert_until.items() if until > now
+            }
         return [key for key in keys if self._dozes.get(key, (now,))[0] <= now]
 
     def left(self, keys: Iterable[str]) -> float | None:

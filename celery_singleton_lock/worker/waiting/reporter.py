@@ -39,7 +39,7 @@ DEAF_FOR = 0.25
 #: Seconds. A report that takes longer to fail has found a silent server, and not a refusal.
 REFUSED_WITHIN = 0.1
 #: For how many locks a process remembers when their last pause or outage has ended.
-REMEMBERED = 10_000
+MOST_REMEMBERED = 10_000
 
 
 class WaitReporter:
@@ -139,7 +139,8 @@ class WaitReporter:
 
     def is_out_of_reach(self, key: str) -> bool:
         """Whether the lock was paused, or its server down, at the last report."""
-        return self._out_of_reach.get(key, (0.0, None))[1] is not None
+        _, since = self._out_of_reach.get(key, (0.0, None))
+        return since is not None
 
     def decline(self, key: str, owner_token: str) -> None:
         """Have the store pass on a lock that it handed to a run here which cannot take it.
@@ -225,7 +226,7 @@ class WaitReporter:
             elif since is not None:
                 self._back_at.pop(key, None)
                 self._back_at[key] = time.monotonic()
-                if len(self._back_at) > REMEMBERED:
+                if len(self._back_at) > MOST_REMEMBERED:
                     del self._back_at[next(iter(self._back_at))]
                 self._out_of_reach[key] = self.out_of_reach_for(key), None
 

@@ -64,7 +64,8 @@ class WakeupPipe:
             with suppress(BlockingIOError):
                 os.read(self._pipe[0], 1 << 16)
         while self._calls:
-            self._calls.popleft()[0]()
+            call, *_ = self._calls.popleft()
+            call()
 
     def close(self, hub: Any) -> None:
         """Leave the event loop, if there is one, and close the pipe."""

@@ -87,6 +87,14 @@ def test_holder_shows_the_key_of_a_call_and_whether_it_is_held(singleton_says, t
     assert singleton_says("holder", "sell")[0] == 2
 
 
+@pytest.mark.parametrize("value", ['["rope"]', "7", "{1: 2}"])
+def test_kwargs_that_are_no_keywords_are_refused_and_not_left_out(singleton_says, value):
+    code, said = singleton_says("holder", "buy", "--args", '["anvil"]', "--kwargs", value)
+
+    assert code == 2
+    assert "is not a JSON object" in said
+
+
 @pytest.mark.parametrize(
     ("task_id", "state", "text"),
     [
@@ -182,7 +190,7 @@ def test_the_lock_of_a_running_task_is_released_only_by_force(singleton_says, ta
 @pytest.fixture
 def all_are_overdue(monkeypatch):
     """No lock was renewed when it was due."""
-    monkeypatch.setattr(liveness, "RENEWED", 2.0)
+    monkeypatch.setattr(liveness, "LEAST_TTL_LEFT", 2.0)
 
 
 def share_lock_name(app, *ttls):

@@ -17,7 +17,7 @@ from celery_singleton_lock import ConfigurationError, SingletonTask
 from celery_singleton_lock.cli.parsing import duration
 from celery_singleton_lock.cli.queues import Queues
 from celery_singleton_lock.locking.stores import store_from_url
-from celery_singleton_lock.worker.startup_warnings import on_tasks
+from celery_singleton_lock.worker.startup_warnings import warnings_on_tasks
 
 ID = "7f9c5b6d-1f2e-4c3d-8b4a-5e6f7a8b9c0d"
 DIGEST = "a5cfe8b4"
@@ -286,7 +286,7 @@ def app_with(**settings):
 
 def warnings(app):
     worker = SimpleNamespace(app=app, pool_cls="prefork", time_limit=60, soft_time_limit=None)
-    return list(on_tasks(worker))
+    return list(warnings_on_tasks(worker))
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from celery_singleton_lock.locking.stores.workflows import (
     execution_name,
     step_name,
 )
-from celery_singleton_lock.worker.startup_warnings import on_tasks
+from celery_singleton_lock.worker.startup_warnings import warnings_on_tasks
 from cli_of_one_app import HERE, THERE
 
 pytestmark = [
@@ -248,6 +248,6 @@ def test_a_worker_warns_if_it_cannot_receive_the_newer_call(app, pool, multiplie
     worker = SimpleNamespace(**vars(app.control.worker))
     worker.pool_cls, worker.prefetch_multiplier = pool.TaskPool, multiplier
 
-    lines = [line for line in on_tasks(worker) if "may fail to interrupt render" in line]
+    lines = [line for line in warnings_on_tasks(worker) if "may fail to interrupt render" in line]
 
     assert [line.rpartition(" with ")[2] for line in lines] == [remedy] * bool(remedy)

@@ -8,8 +8,8 @@ from celery import Celery
 from celery_singleton_lock import SingletonTask, lock
 from celery_singleton_lock.cli.doctor import _NoWorker
 from celery_singleton_lock.options.limits import parse_rates
-from celery_singleton_lock.options.untidy_names import on_untidy_settings
-from celery_singleton_lock.worker.startup_warnings import on_setup
+from celery_singleton_lock.options.untidy_names import warnings_on_untidy_settings
+from celery_singleton_lock.worker.startup_warnings import warnings_on_setup
 
 WITH_WORDS = ["shop  # production", "shop #production", '"shop" # 100%s', "# unset", "None"]
 WITH_MARKS = ['"shop"', "'shop'", "\u201cshop\u201d", " shop", "shop ", "shop\r", "shop\xa0"]
@@ -41,7 +41,7 @@ def test_each_process_and_doctor_warn_once_of_an_untidy_name(name, text, caplog)
     logged = [line for line in caplog.messages if ".env" in line]
     is_untidy = text in WITH_WORDS or (text in WITH_MARKS and "headers" not in name)
     assert [name in line and repr(text) in line for line in logged] == [True] * is_untidy
-    assert [line for line in on_setup(_NoWorker(app)) if ".env" in line] == logged
+    assert [line for line in warnings_on_setup(_NoWorker(app)) if ".env" in line] == logged
 
 
 @pytest.mark.parametrize("text", [*WITH_WORDS, *WITH_MARKS])
@@ -54,7 +54,7 @@ def test_the_prefix_is_used_as_it_is(text):
 def test_celerys_own_prefix_counts_if_the_locks_are_in_celerys_redis(name, store_url, count):
     app = new_app(singleton_store_url=store_url, **{name: {"global_keyprefix": "shop: "}})
 
-    assert len(list(on_untidy_settings(app))) == count
+    assert len(list(warnings_on_untidy_settings(app))) == count
 
 
 def test_a_rate_may_have_quotes():

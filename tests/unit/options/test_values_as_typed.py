@@ -14,7 +14,7 @@ from celery_singleton_lock.app.address import find_store
 from celery_singleton_lock.options.lock_options import is_enabled, longest_wait
 from celery_singleton_lock.options.names import ATTRIBUTES
 from celery_singleton_lock.testing import fresh_locks
-from celery_singleton_lock.worker.startup_warnings import on_setup
+from celery_singleton_lock.worker.startup_warnings import warnings_on_setup
 
 
 def new_app(namespace=None, **settings):
@@ -139,7 +139,7 @@ def test_a_worker_warns_if_clearing_a_django_cache_would_release_its_locks(
     app = new_app(**{"result_backend" if url.startswith("redis:") else "singleton_store_url": url})
     worker = SimpleNamespace(app=app, pool_cls="prefork", time_limit=60, soft_time_limit=None)
 
-    assert ["cache 'pages'" in line for line in on_setup(worker)] == [True] * is_shared
+    assert ["cache 'pages'" in line for line in warnings_on_setup(worker)] == [True] * is_shared
 
 
 @pytest.mark.parametrize("is_whole", [True, False])

@@ -14,7 +14,7 @@ from kombu import Exchange, Queue
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.schedules import DAY, beat_intervals
-from celery_singleton_lock.worker.startup_warnings import on_tasks
+from celery_singleton_lock.worker.startup_warnings import warnings_on_tasks
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def app():
 def said(app, time_limit=None, soft_time_limit=None, pool_cls=prefork.TaskPool):
     limits = {"time_limit": time_limit, "soft_time_limit": soft_time_limit}
     worker = SimpleNamespace(app=app, pool_cls=pool_cls, **limits)
-    return list(on_tasks(worker))
+    return list(warnings_on_tasks(worker))
 
 
 def add(app, name, base=SingletonTask, **options):

@@ -78,7 +78,8 @@ class FreeList:
             closer.set()
         with suppress(IndexError):  # another thread may take or close them at the same time
             while True:
-                self._entries.pop()[0].disconnect()
+                connection, _ = self._entries.pop()
+                connection.disconnect()
 
     def _start_closer(self) -> None:
         closer = SignalSafeEvent()
@@ -96,7 +97,8 @@ class FreeList:
                 _, since = self._entries[0]
                 left = since + CLOSED_AFTER - time.monotonic()
                 if left <= 0:
-                    self._entries.popleft()[0].disconnect()
+                    connection, _ = self._entries.popleft()
+                    connection.disconnect()
             except IndexError:
                 self._closer = None
                 if self._entries:  # one has come back just now

@@ -126,7 +126,8 @@ def _of_sentinel_as_celery_says(url: str) -> RedisAddress:
     An option in any of these URLs counts for all.
     """
     parts = re.split(";(?=[^@;]*(?:;|$)|sentinel://)", url)  # a password may contain a ; too
-    locations = "".join(part.partition("?")[0].rpartition("@")[2] for part in parts)
+    without_options = [part.partition("?")[0] for part in parts]
+    locations = "".join(part.rpartition("@")[2] for part in without_options)
     if not all(part.lower().startswith("sentinel://") for part in parts) or "," in locations:
         raise WrongSpellingError(
             "is incomplete. Put sentinel:// before each Sentinel, as in "

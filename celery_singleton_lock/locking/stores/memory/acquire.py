@@ -17,6 +17,7 @@ from ..base import (
     LockRequest,
     is_same_call,
 )
+from ..constants import is_same_task_id
 from ..terms import seats_in
 from .admission import Admission
 from .entries import NOBODY, Entries, Entry, as_holder, is_newer, is_with_itself
@@ -67,7 +68,8 @@ class Acquirer:
             answer = self._note_generation(request, request.generation, answer)
         self._hand_over.settle_seats(key)
         reserved = request.reserved
-        ours = reserved and self._entries.kept_for(reserved.key, request.claimant.task_id)
+        task_id = request.claimant.task_id
+        ours = self._entries.kept_for(reserved.key, task_id) if reserved else None
         if reserved and ours and answer.is_acquired:
             del self._entries.by_key[reserved.key]
         elif reserved and ours:
@@ -107,7 +109,7 @@ class Acquirer:
         """Take the lock if it is the asking run's turn. Else join its line."""
         now = self._clock()
         key, owner_token, ttl, claimant, place, _, generation, _ = request
-        newest = generation and self._history.newest.get((key, generation.task_name))
+        newest = self._history.newest.get((key, generation.task_name)) if generation else None
         is_ours = self._entries.held_by(key, owner_token) is not None
         if newest and generation and is_newer(newest[0], generation, now) and not is_ours:
             return self._lines.join(request, Acquisition(False, newest[1], is_superseded=True))
@@ -185,7 +187,7 @@ class Acquirer:
     def _refusal(self, held: Entry, request: LockRequest, now: float) -> Acquisition:
         """The answer to a run that finds another run's entry. The run may join the line."""
         claimant = request.claimant
-        if held.owner_token != NOBODY and held.holder.task_id == claimant.task_id != "":
+        if held.owner_token != NOBODY and is_same_task_id(held.holder.task_id, claimant.task_id):
             held.has_seen_copy = True  # so the holder's success leaves a mark
         answer = Acquisition(
             False,

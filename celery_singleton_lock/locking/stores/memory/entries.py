@@ -16,6 +16,7 @@ from ..base import (
     Claimant,
     Generation,
 )
+from ..constants import is_same_task_id
 from ..terms import seats_in
 
 #: The owner token of a lock that is kept after its release.
@@ -108,7 +109,7 @@ class Entry:
         It may if the lock was handed to it, or is kept for its task id. Under "rerun", it also may
         if the lock is kept for a run of the same task that is not newer.
         """
-        is_kept_for_id = self.is_kept and self.holder.task_id == claimant.task_id != ""
+        is_kept_for_id = self.is_kept and is_same_task_id(self.holder.task_id, claimant.task_id)
         is_kept_for_call = is_kept_for_id and not self.is_of_other_call(claimant)
         if self.heir == owner_token or is_kept_for_call:
             return True
@@ -203,7 +204,7 @@ class Entries:
     def find_seat(self, key: str, task_id: str) -> Entry | None:
         """The seat that was last taken under this task id, and is still held or kept."""
         taken = (entry for entry in self.of(key) if entry.limit and not entry.heir)
-        own = (entry for entry in taken if entry.holder.task_id == task_id != "")
+        own = (entry for entry in taken if is_same_task_id(entry.holder.task_id, task_id))
         return max(own, key=lambda entry: entry.holder.fencing_token, default=None)
 
     def ending_soon(self, key: str) -> Entry | None:
@@ -252,7 +253,7 @@ class Entries:
 def is_with_itself(claimant: Claimant, answer: Acquisition) -> bool:
     """Whether a refusal names a run with the claimant's own task id that is not over."""
     is_over = answer.is_kept and not answer.is_holder_queued
-    return answer.holder.task_id == claimant.task_id != "" and not is_over
+    return is_same_task_id(answer.holder.task_id, claimant.task_id) and not is_over
 
 
 def min_hold_left(at_least_for: float, since: float, now: float) -> float:

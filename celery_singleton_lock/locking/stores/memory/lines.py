@@ -21,6 +21,7 @@ from ..base import (
     Place,
     Waiter,
 )
+from ..constants import is_same_task_id
 from ..data import new_waiter
 from ..terms import HEAD_START, arrival_of, seats_in, urgency_in
 from .admission import Admission
@@ -113,7 +114,7 @@ class StoredLines:
         if own:
             return place._replace(number=own.number, served=own.served)
         former = self.at_number(request.key, place.number) if place.number else None
-        if former and former.claimant.task_id == task_id != "":
+        if former and is_same_task_id(former.claimant.task_id, task_id):
             self.leave(request.key, former.owner_token)
         elif former:
             return place._replace(number=0)

@@ -55,9 +55,12 @@ class _Steps:
 
     def last_queued(self) -> float:
         """When the last of the queued steps counts as lost; 0.0 if there is none."""
-        while self.latest and self.queued.get(self.latest[0][1]) != -self.latest[0][0]:
-            heapq.heappop(self.latest)
-        return -self.latest[0][0] if self.latest else 0.0
+        while self.latest:
+            negated_time, step = self.latest[0]
+            if self.queued.get(step) == -negated_time:
+                return -negated_time
+            heapq.heappop(self.latest)  # that step has started since, or has another time
+        return 0.0
 
     def stop(self, why: State, now: float) -> None:
         """Let no further step start. A step that is due in a week has to find this, too."""

@@ -19,7 +19,7 @@ from .server import RedisServer, to_ms
 
 #: A listing looks at so many keys of the database in one step. Between two steps, Redis can serve
 #: other clients.
-LISTED = 1000
+KEYS_PER_SCAN = 1000
 
 FORCE_RELEASE = load_script("force_release")
 HOLDERS = load_script("holders")
@@ -54,8 +54,8 @@ class RedisAdmin(RedisServer, ChangesLimits, KnowsCalls):
     def statuses(self, prefix: str) -> Iterator[LockStatus]:
         """Find all locks that are in use, or have recent starts or an override, with SCAN.
 
-        One round trip for ``ASKED_AT_ONCE`` locks, and one for :data:`LISTED` keys. All keys of
-        the database count, also those of other programs.
+        It takes one round trip per ``ASKED_AT_ONCE`` locks, and one per :data:`KEYS_PER_SCAN` keys.
+        All keys of the database count, also those of other programs.
         """
         seen: set[str] = set()
         for keys in self._keys(prefix):
@@ -64,11 +64,12 @@ class RedisAdmin(RedisServer, ChangesLimits, KnowsCalls):
             seen.update(new)
             for key, answer in self._client.run_each(STATUS, new, most=SWEPT):
                 found = parse_status(key, answer)
-                if found.holder or found.waiting or found.pause or answer[-1]:
+                *_, has_starts_or_override = answer
+                if found.holder or found.waiting or found.pause or has_starts_or_override:
                     yield found
 
     def call_keys(self, prefix: str) -> Iterator[str]:
-        """One round trip for :data:`LISTED` keys."""
+        """The keys of reserved calls and of successes, with one round trip per step of SCAN."""
         for keys in self._keys(prefix):
             yield from filter(lock_of_call, keys)
 
@@ -78,7 +79,7 @@ class RedisAdmin(RedisServer, ChangesLimits, KnowsCalls):
         for server in self._client.ask(self._client.endpoint.route.to_each_server):
             cursor = "0"
             while True:
-                words = (cursor, "MATCH", pattern, "COUNT", LISTED)
+                words = (cursor, "MATCH", pattern, "COUNT", KEYS_PER_SCAN)
                 cursor, keys = self._client.ask(server.command, "SCAN", *words)
                 yield keys
                 if str(cursor) == "0":
@@ -90,19 +91,21 @@ class RedisAdmin(RedisServer, ChangesLimits, KnowsCalls):
         Two round trips for ``ASKED_AT_ONCE`` locks; more if over ``SWEPT`` runs wait.
         """
         found: dict[str, list[Waiter]] = {key: [] for key in keys}
-        for which, state in (("", "awake"), (":queue", "queued")):
-            first = 0
-            left = list(found)
-            while left:
-                answers = self._client.run_each(PLACES, left, which=which, first=first, count=SWEPT)
-                left = []
-                first = first + SWEPT
+        for key_suffix, state in (("", "awake"), (":queue", "queued")):
+            offset = 0
+            unfinished = list(found)
+            while unfinished:
+                answers = self._client.run_each(
+                    PLACES, unfinished, which=key_suffix, first=offset, count=SWEPT
+                )
+                unfinished = []
+                offset += SWEPT
                 for key, (count, *places) in answers:
                     for name, score, packed in places:
                         number = int(float(score))
                         found[key] += parse_waiters(name, number, json.loads(packed), state)
                     if count == SWEPT:  # a full page, so there may be more
-                        left.append(key)
+                        unfinished.append(key)
         return [sorted(found[key], key=lambda waiter: waiter.number) for key in keys]
 
     def force_release(self, key: str, holder: Holder) -> bool:

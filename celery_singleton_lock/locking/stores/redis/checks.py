@@ -106,9 +106,8 @@ def _failover_warnings(endpoint: Endpoint) -> list[str]:
         priorities = endpoint.sentinels.priorities()
     except (RedisError, OSError):
         return []  # no Sentinel answers, so nothing can be said
-    first = min(
-        (priority for priority in priorities if priority), default=0
-    )  # 0: never becomes primary
+    # A replica with the priority 0 never becomes the primary.
+    first = min((priority for priority in priorities if priority), default=0)
     less_preferred = sum(priority != first for priority in priorities)
     if less_preferred < endpoint.confirmed_by:
         return []  # each lock was confirmed by at least one of the replicas that go first

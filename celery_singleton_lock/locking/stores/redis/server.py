@@ -21,6 +21,7 @@ class RedisServer(LockStore):
         self._endpoint = Endpoint(address)
         self._client = ScriptClient(self._endpoint)
         self._connections = self._endpoint.route
+        # The socket's timeout has to cover a wait on deck, which Redis may make twice as long.
         self.knows_deck = self._endpoint.longest_command >= 2 * ON_DECK_FOR
         #: Whether all keys of a script have to lie in one slot; see ``check()``.
         self._has_slots = self._endpoint.is_cluster
@@ -69,5 +70,5 @@ def to_ms(seconds: float) -> str:
 
 
 def to_ms_or_0(seconds: float) -> str:
-    """Likewise, but 0 stays 0."""
+    """Seconds as whole milliseconds. Only 0 gives 0."""
     return to_ms(seconds) if seconds else "0"
