@@ -196,7 +196,7 @@ class Discard:
                 self._broker.put_back(calls[ended:])
             except Exception as error:  # noqa: BLE001 -- the first error is the one to raise
                 logger.debug(
-                    "Could not put calls back, so the broker will redeliver them: %r", error
+                    "Could not put calls back, so the broker will redeliver them: %s", error
                 )
             raise
 

@@ -26,8 +26,9 @@ logger = get_logger(__name__)
 #: Seconds that a back-off takes at most, by default. A wrong header must not stop a task for days.
 LONGEST_BACK_OFF = 3600.0
 
-#: Larger numbers are Unix times, in seconds and in milliseconds. Both are a day in 2001.
+#: Larger numbers are Unix times in seconds. This one is a day in 2001.
 _UNIX_SECONDS = 1e9
+#: The same day in milliseconds.
 _UNIX_MS = 1e12
 _WEEKDAY = re.compile(r"\b(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,", re.IGNORECASE)
 #: "3,600" is rather one number than two headers.

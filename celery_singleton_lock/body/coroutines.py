@@ -153,7 +153,6 @@ class Coroutines:
 
     def _owns(self, task: asyncio.Task[Any]) -> bool:
         # Task.get_context() is new in Python 3.12. Before that, a task refers to its context first.
-        # Before Python 3.12, the first object that a task refers to is its context.
         context = task.get_context() if hasattr(task, "get_context") else gc.get_referents(task)[0]
         is_marked = type(context) is Context and self in context.get(_owners, ())
         return is_marked or task.get_loop() is self._unshared

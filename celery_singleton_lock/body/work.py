@@ -197,8 +197,8 @@ class Work:
             for frame, _ in walk_stack(inspect.currentframe()):
                 if module_name(frame) == "concurrent.futures.thread":
                     self._note([getattr(frame.f_locals.get("self"), "future", None)])
-        is_out_of_reach = self._interrupted_at and is_elsewhere
-        if self._is_held_back or is_out_of_reach:
+        is_interrupted_elsewhere = self._interrupted_at and is_elsewhere
+        if self._is_held_back or is_interrupted_elsewhere:
             error = Interrupted()
             self._errors.append(error)
             raise error

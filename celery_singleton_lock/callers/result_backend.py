@@ -71,7 +71,7 @@ def result_timestamp(task: Any, task_id: str, default: float) -> float:
         if isinstance(moment, str):
             moment = datetime.fromisoformat(moment)
     except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
-        logger.debug("Could not read when task %s ended: %r", task_id, error)
+        logger.debug("Could not read when task %s ended: %s", task_id, error)
         return default  # the backend is down by now, or has a date of another form
     if moment is None:
         return default
@@ -103,7 +103,7 @@ def run_id_with_snapshots(task: Any) -> str:
         info = task.backend.client.info()
         return "" if info["aof_enabled"] else str(info["run_id"])
     except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
-        logger.debug("Could not ask the result backend whether it is a Redis with AOF: %r", error)
+        logger.debug("Could not ask the result backend whether it is a Redis with AOF: %s", error)
         return ""
 
 
@@ -113,7 +113,7 @@ def stored_outcome(task: Any, task_id: str) -> StoredOutcome:
         meta = task.backend.get_task_meta(task_id)
         return StoredOutcome(meta["status"], meta.get("result"))
     except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
-        logger.debug("Could not read the result of task %s: %r", task_id, error)
+        logger.debug("Could not read the result of task %s: %s", task_id, error)
         return StoredOutcome(None, None)  # no backend answers, or the error cannot be rebuilt here
 
 
@@ -151,5 +151,5 @@ def stored_state(task: Any, task_id: str) -> str | None:
     try:
         return cast(str, task.backend.get_state(task_id))
     except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
-        logger.debug("Could not read the state of task %s: %r", task_id, error)
+        logger.debug("Could not read the state of task %s: %s", task_id, error)
         return None  # there is no result backend, or none that can be asked, or it is down

@@ -183,7 +183,7 @@ def parse_kwargs(text: str) -> dict[str, Any]:
     value = parse_value(text)
     if isinstance(value, dict) and all(isinstance(name, str) for name in value):
         return value
-    if not value:  # such as None, for a call without keywords
+    if value is None or value == []:  # as a call without keywords may be shown
         return {}
     if isinstance(value, str):
         inner = re.sub(r"^\s*\{|\}\s*$", "", value)

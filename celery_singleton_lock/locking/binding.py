@@ -72,7 +72,9 @@ class Parameters:
             given = dict(zip(self._positional, args, strict=False))
             # The call fits if no parameter is missing, unknown or given twice.
             arguments = {**self._defaults, **given, **kwargs}
-            keywords_fit = kwargs.keys() <= self._by_name and given.keys().isdisjoint(kwargs)
+            keywords_fit = True
+            if kwargs:
+                keywords_fit = kwargs.keys() <= self._by_name and given.keys().isdisjoint(kwargs)
             if keywords_fit and len(arguments) == self._count:
                 return BoundCall(arguments, True, (), _NOTHING)
         return self._bind_what_fits(args, kwargs)

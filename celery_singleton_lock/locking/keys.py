@@ -45,7 +45,7 @@ from .canonical import (
 FORMAT_VERSION = 1
 BUCKETS = 64
 _DIGEST_SIZE = 20
-_DIGEST = "[0-9a-f]{40}"
+_DIGEST = "[0-9a-f]{40}"  # two digits for each byte
 #: ``{23}:``
 _BUCKET = r"\{\d+}:"
 #: ``1:shop.buy:0d5f…``, or with ``*`` for all locks of that name.
@@ -457,7 +457,7 @@ class _BoundArguments:
             # Leave out the error itself, because its message may quote an argument. Name the line
             # in the user's callable, even if a library that it calls has raised the error. A
             # builtin has no line.
-            _, *user_frames = traceback.extract_tb(error.__traceback__)
+            user_frames = traceback.extract_tb(error.__traceback__)[1:]  # the first is ours
             how = f"raised {type_name(error)}"
             if user_frames:
                 how += f" at {user_frames[0].filename}:{user_frames[0].lineno}"

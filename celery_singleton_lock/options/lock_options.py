@@ -30,7 +30,7 @@ from .policies import POLICIES, OnConflict, Policy, names_for_callables
 #: The values of ``lock_scope``. ``registry.register`` adds those of the features.
 SCOPES = ["one_running", "one_queued_one_running", "one_in_total"]
 
-#: What a setting that is on or off can be. ``True`` and ``False`` equal 1 and 0.
+# What a setting that is on or off can be. ``True`` and ``False`` equal 1 and 0.
 _ON = (1, "true", "yes", "on")
 _OFF = (0, "false", "no", "off")
 

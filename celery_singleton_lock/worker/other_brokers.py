@@ -76,7 +76,7 @@ class HandBack:
                 try:
                     message.requeue()
                 except Exception as error:  # noqa: BLE001 -- at worst, the broker has it twice
-                    logger.debug("Could not hand a message back to the broker: %r", error)
+                    logger.debug("Could not hand a message back to the broker: %s", error)
 
     def _takes_lock(self, message: Any) -> bool:
         """Whether a message is a call of a singleton task."""

@@ -34,7 +34,7 @@ from .waiting.overflow import has_waiting_tasks
 
 #: Seconds for which a revoke is remembered.
 REMEMBERED_FOR = 30 * 86_400
-#: That many take about 25 MB in Redis, and 40 MB in each worker.
+#: How many revokes are remembered. They take about 25 MB in Redis, and 40 MB in each worker.
 MOST_REMEMBERED = 200_000
 #: How many are remembered where no call can be in a backlog. They take about 2 MB.
 MOST_WITHOUT_BACKLOGS = 15_000

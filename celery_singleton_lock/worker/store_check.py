@@ -26,8 +26,9 @@ from .pools import has_child_processes
 
 logger = get_logger(__name__)
 
-#: Seconds until the next test, if the store is down, and if it is set up wrongly.
+#: Seconds until the next test if the store is down.
 RETRY_IF_DOWN = 1.0
+#: The same if it is set up wrongly.
 RETRY_IF_WRONG = 5.0
 
 #: Errors with which a Redis answers while it is full, busy or incomplete.

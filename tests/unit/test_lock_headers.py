@@ -26,7 +26,7 @@ from celery_singleton_lock.messages.headers import (
     PINNED_KEY,
     RESERVED,
 )
-from celery_singleton_lock.worker.startup_warnings import _names, _on_shared_headers
+from celery_singleton_lock.worker.startup_warnings import _names, _warnings_on_shared_headers
 from messages import Hands
 from operator_commands import run_command
 
@@ -258,7 +258,7 @@ def test_calls_without_the_header_keep_their_old_key_and_are_warned_of_once(site
         assert site.run().delivery.key == plain.lock(7).key == key_of(task, None)
 
     assert caplog.text.count("does not have the header tenant") == 1
-    assert "have different lock_headers" in next(_on_shared_headers([task, plain], _names))
+    assert "have different lock_headers" in next(_warnings_on_shared_headers([task, plain], _names))
 
 
 def test_an_eager_call_and_protocol_1_have_the_same_key(site):

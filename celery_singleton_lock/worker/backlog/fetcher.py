@@ -24,10 +24,10 @@ from .jobs import BLOCKS_FOR, BrokerJobs
 
 #: Seconds for which the main loop does other work before a fetch.
 NEXT_FETCH_AFTER = 0.002
-#: How often, and for how many seconds, a worker puts off its first fetch when it begins to consume
-#: a queue. The calls that the last worker has left in that queue come first. One longer delay could
-#: pass while the main loop stands still, and reads nothing.
+#: How often a worker puts off its first fetch when it begins to consume a queue, so that the calls
+#: which the last worker has left in that queue come first.
 PUT_OFF_TIMES = 5
+#: Seconds each time. One longer delay could pass while the main loop is blocked, and reads nothing.
 PUT_OFF_FOR = 0.05
 #: How many calls a worker fetches from one backlog for each of its slots. All wait equally long, so
 #: each worker's share of the runs is its share of the slots.

@@ -32,11 +32,12 @@ POLL_INTERVAL = 2.0
 POLLED_PER_SECOND = 200
 #: Seconds between two looks at most, if the broker refuses them.
 LONGEST_BACKOFF = 300.0
-#: How many calls go round their queue per second, and in one step. More would keep a core busy.
+#: How many calls go round their queue per second. More would keep a core busy.
 ROUND_PER_SECOND = 100
-ROUND_AT_ONCE = 20
 #: Likewise for their bytes. A large call then stays for about a second, and can get its lock.
 ROUND_BYTES_PER_SECOND = 10_000_000
+#: How many calls go round in one step.
+ROUND_AT_ONCE = 20
 
 #: Of a consumer: the queues that it has warned of.
 _WARNED_QUEUES = StateKey[set[str]](set)

@@ -332,7 +332,7 @@ class RabbitMQ(Broker):
         try:
             # In the transaction of the calls, so that none is in a backlog that is not listed.
             self._list(backlog, self._declare_list(backlog.queue))
-            declare(name, durable=True, auto_delete=False, arguments=arguments)  # durable
+            declare(name, durable=True, auto_delete=False, arguments=arguments)
         except PreconditionFailed as error:
             if "inequivalent" not in str(error):  # such as a limit for the number of queues
                 raise BacklogRefusedError(str(error)) from error

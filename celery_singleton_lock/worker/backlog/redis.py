@@ -470,7 +470,7 @@ class Redis(Broker):
             if is_refusal(error):
                 self._refused_sweeps.log(error)
             else:
-                logger.debug("Could not move calls from %s to their backlogs: %r", name, error)
+                logger.debug("Could not move calls from %s to their backlogs: %s", name, error)
 
     def settle(self, calls: Sequence[Call]) -> None:
         for message in (call.message for call in calls):

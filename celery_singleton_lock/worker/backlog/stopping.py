@@ -16,9 +16,10 @@ from .mover import Mover
 
 logger = get_logger(__name__)
 
-#: A worker that stops puts backlogs of up to so many calls in all back into their queue, if they
-#: have no more than about so many bytes. The next worker could not keep more in their order.
+#: A worker that stops puts backlogs of up to so many calls in all back into their queue. The next
+#: worker could not keep more in their order.
 RETURNED_AT_STOP = 1000
+#: About how many bytes those calls may have.
 BYTES_RETURNED_AT_STOP = 5_000_000
 #: Seconds that it waits for the broker.
 STOPS_WITHIN = 2.0

@@ -136,8 +136,9 @@ class Broker:
     """
 
     has_backlogs = False
-    #: How many backlogs there may be, and from how many a worker can fetch at a time.
+    #: How many backlogs there may be.
     most_backlogs = 0
+    #: From how many a worker can fetch at a time.
     most_fetching = 0
     #: Whether a backlog is in the order of its calls' places, and not in that of their arrival.
     is_sorted = False

@@ -168,7 +168,8 @@ def _longest_unacked(consumer: Any) -> float:
 
 def _note_timeout(consumer: Any, seconds: float) -> None:
     limits = BROKER_LIMITS.get(consumer)
-    if SHORTEST <= seconds < 0.9 * (limits.ack_timeout or DEFAULT):
+    assumed = limits.ack_timeout or DEFAULT
+    if SHORTEST <= seconds < 0.9 * assumed:
         limits.ack_timeout = seconds
         _log("consumer timeout", f"assumes that this is {seconds:.0f} s")
 

@@ -33,6 +33,7 @@ from .prefetch import pool_size
 #: Seconds between two looks at empty lists. The pause starts short and doubles, because one message
 #: often leads to the next, as in a chain.
 SHORTEST_PAUSE = 0.005
+#: Where the doubling ends.
 LONGEST_PAUSE = 0.04
 #: Seconds for which kombu reads in its own way after Redis has refused the script.
 UNTRIED_FOR = 60.0

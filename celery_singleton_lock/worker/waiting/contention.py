@@ -15,6 +15,7 @@ REFUSED_IN_A_ROW = 8
 REPORTED_TOGETHER_AFTER = 0.25
 #: If more runs than this come in that time, only a sample is reported until the flood ends.
 FLOOD = 100
+#: How many locks such a sample has.
 SAMPLE = 10
 #: For how many runs reports are put off at most. A worker reads so many in a few seconds.
 MOST_UNREPORTED = 10_000
@@ -36,8 +37,9 @@ class Contention:
         self._tidy_at = 0.0
         self.refusals = 0
         self._unreported: list[str] = []
-        #: How many runs were parked since reports were last due, and in the interval before.
+        #: How many runs were parked since reports were last due.
         self._came = 0
+        #: The same for the interval before.
         self._came_before = 0
 
     def has(self, key: str, now: float) -> bool:

@@ -19,7 +19,7 @@ from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.terms import MOST_STARTS, UNLIMITED, Terms, terms_in
 from celery_singleton_lock.messages.headers import TERMS, read_terms
 from celery_singleton_lock.options.limits import parse_rates
-from celery_singleton_lock.worker.startup_warnings import _names, _on_shared_rates
+from celery_singleton_lock.worker.startup_warnings import _names, _warnings_on_shared_rates
 from one_worker import RUNS, SKIPPED, OneWorker
 
 RATED = {"lock_args": (), "lock_limit": math.inf, "lock_rate": "2/m"}
@@ -178,7 +178,7 @@ def test_a_worker_warns_of_tasks_that_share_a_name_but_not_a_rate(new_task, othe
     shared = partial(new_task, lock_name="api", lock_args=(), lock_limit=5, on_conflict="wait")
     tasks = [shared("read", lock_rate="2/m"), shared("write", lock_rate=other), new_task(**RATED)]
 
-    warnings = list(_on_shared_rates(tasks, _names))
+    warnings = list(_warnings_on_shared_rates(tasks, _names))
 
     assert ["(read: '2/m'; write: " in line for line in warnings] == [True] * is_named
 
