@@ -295,11 +295,11 @@ def test_a_run_without_an_id_does_not_mistake_a_manual_lock_for_its_own(app, loc
     assert isinstance(traced_without_id(task, "anvil").retval.exception, LockHeldError)
 
 
-@pytest.mark.parametrize("policy", ["skip", "rerun"])
+@pytest.mark.parametrize("policy", ["skip", "rerun", "wait"])
 @pytest.mark.parametrize("is_enabled", [True, False])
 def test_headers_of_any_type_run_as_in_plain_celery(app, locks, policy, is_enabled):
     app.conf.singleton_enabled = is_enabled
-    task = a_task(app, sell, on_conflict="wait", acks_late=True, reject_on_worker_lost=True)
+    task = a_task(app, sell, on_conflict=policy, acks_late=True, reject_on_worker_lost=True)
 
     assert task.apply(("anvil",), headers=123).get() == "anvil"
 
