@@ -55,7 +55,7 @@ def test_a_job_that_fails_is_logged_and_the_next_one_runs(runner, caplog):
     assert "a fault of ours" in caplog.text
 
 
-def test_run_first_waits_for_its_job(runner, monkeypatch):
+def test_run_and_wait_briefly_waits_for_its_job(runner, monkeypatch):
     monkeypatch.setattr(background, "BRIEF_WAIT", LONG)
     done = []
 
