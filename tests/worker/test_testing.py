@@ -19,7 +19,7 @@ from celery_singleton_lock.testing import (
     settings,
     store_away,
 )
-from waiting import DEADLINE
+from waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.quick
 
@@ -75,16 +75,19 @@ def test_a_duplicate_is_skipped_and_the_lock_is_free_after_a_run(app):
     assert_free(pay.lock(7), timeout=DEADLINE)
 
 
-def test_a_run_waits_for_a_held_lock_but_not_for_long(app):
+def test_a_run_waits_for_a_held_lock_but_not_for_long(app, caplog):
+    caplog.set_level(logging.INFO, "celery_singleton_lock")
     wait = app.tasks["wait"]
 
-    with held(wait.lock(7)):
-        result = wait.delay(7)
+    # This comes first, because a worker reads the setting when it parks its first run.
     with held(wait.lock(8)), settings(app, singleton_longest_wait=0.1):
         other = wait.delay(8)
         with pytest.raises(LockHeldError, match="singleton_longest_wait"):
             value(other)
 
+    with held(wait.lock(7)), assert_not_run(wait):
+        result = wait.delay(7)
+        wait_until(lambda: wait.lock(7).key in caplog.text, "the run has found the lock held")
     assert value(result) == 7
 
 
@@ -93,8 +96,12 @@ def test_a_run_that_loses_its_lock_notices(app):
         value(app.tasks["lose"].delay(7))
 
 
-def test_a_run_starts_once_the_store_is_back(app):
-    with store_away(app):
-        result = app.tasks["pay"].delay(7)
+def test_a_run_starts_once_the_store_is_back(app, caplog):
+    pay = app.tasks["pay"]
+
+    with store_away(app), assert_not_run(pay):
+        result = pay.delay(7)
+        wait_until(lambda: "tasks are requeued" in caplog.text, "the worker has hit the outage")
+        assert not result.ready()
 
     assert value(result) == 7
