@@ -8,7 +8,6 @@ import time
 from contextlib import suppress
 from functools import cache, partial
 from itertools import cycle, pairwise
-from statistics import median
 
 import pytest
 from celery import chord, states, uuid
@@ -145,7 +144,7 @@ def test_a_body_stops_within_two_seconds(worker, history, label, given):
     seconds = run_bursts(sender(tasks.render, label, worker), history, label, bursts)
 
     print(f"It stopped after {max(seconds):.2f} s at most")
-    assert (max if bursts >= 50 else median)(seconds) < 2.0  # --long has its machine to itself
+    assert max(seconds) < 2.0
 
 
 @pytest.mark.parametrize(
