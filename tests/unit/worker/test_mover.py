@@ -1,15 +1,35 @@
-"""How a worker moves waiting calls through a broker that has no backlogs, such as SQS."""
+"""When a worker does without backlogs, as on SQS, and how it moves waiting calls then."""
 
 from __future__ import annotations
 
 from unittest.mock import Mock
 
+import pytest
 from celery import Celery
 
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog.mover import Mover
-from celery_singleton_lock.worker.brokers.base import Backlog, Call
+from celery_singleton_lock.worker.brokers.base import Backlog, Broker, Call
 from waiting import DEADLINE
+
+
+@pytest.mark.parametrize(
+    ("broker_has_backlogs", "most_fetched", "looks"), [(True, 8, 1), (True, 0, 0), (False, 8, 0)]
+)
+def test_a_worker_looks_for_backlogs_only_if_the_broker_has_them_and_it_may_fetch_calls(
+    monkeypatch, broker_has_backlogs, most_fetched, looks
+):
+    """A worker without tasks that wait fetches none, and should cost its broker nothing."""
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    consumer = Mock(app=app, connection=app.connection())
+    consumer.task_consumer.queues = []
+    look_after = Mock(return_value={})
+    monkeypatch.setattr(Broker, "has_backlogs", broker_has_backlogs)
+    monkeypatch.setattr(Broker, "look_after", look_after)
+
+    Mover(consumer, lambda _: None, most_fetched, give_back=Mock())
+
+    assert look_after.call_count == looks
 
 
 def test_only_calls_that_the_broker_has_not_taken_are_received_again(monkeypatch):
