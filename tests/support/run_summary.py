@@ -1,13 +1,14 @@
-"""A pytest plug-in: a test run ends by saying what it has skipped, and which versions it used."""
+"""A pytest plug-in: a test run ends by saying what it skipped or excused, and its versions."""
 
 from __future__ import annotations
 
 import platform
 import subprocess
-from collections import Counter
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import rabbitmq_server
 from redis_server import RedisServerNotFound, given_url, server_binary
@@ -21,8 +22,35 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     )
     for reason, count in reasons.most_common():
         terminalreporter.write_line(f"Skipped {count:,}: {reason}")
-    ran = len(stats.get("passed", ())) + len(stats.get("failed", ()))
-    terminalreporter.write_line(f"Ran {ran:,} tests with {', '.join(_versions())}")
+    ran = [*stats.get("passed", ()), *stats.get("failed", ())]
+    for line in excuse_lines(ran):
+        terminalreporter.write_line(line)
+    terminalreporter.write_line(f"Ran {len(ran):,} tests with {', '.join(_versions())}")
+
+
+class _Use(NamedTuple):
+    times: int
+    calls: int
+    test: str
+
+
+def excuse_lines(reports: list[Any]) -> Iterator[str]:
+    """How often each excuse of ``invariants`` has applied in these tests.
+
+    A sum could hide a small test whose calls were all excused, so the highest share is shown too.
+    """
+    by_excuse = defaultdict(list)
+    for report in reports:
+        recorded = dict(report.user_properties)
+        for excuse, times in recorded.get("excuses", {}).items():
+            by_excuse[excuse].append(_Use(times, recorded["calls"], report.head_line))
+    for excuse, uses in by_excuse.items():
+        times = sum(use.times for use in uses)
+        calls = sum(use.calls for use in uses)
+        yield f"Excused {times:,} in {calls:,} calls: {excuse}"
+        if times:
+            most = max(uses, key=lambda use: use.times / use.calls)
+            yield f"    highest share: {most.times:,} in {most.calls:,} calls of {most.test}"
 
 
 def _versions() -> list[str]:

@@ -311,9 +311,9 @@ SCENARIOS = [
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_all_invariants_hold(experiment, scenario):
+def test_all_invariants_hold(experiment, scenario, record_property):
     it = experiment(scenario)
 
     it.run()
 
-    invariants.check(it)
+    invariants.check(it, record_property)

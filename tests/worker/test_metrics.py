@@ -80,7 +80,7 @@ def the_child_is_replaced(it):
 
 @pytest.mark.nightly(part="accidents")
 def test_the_counters_equal_the_history_although_children_are_killed_at_random(
-    experiment, counting, folder
+    experiment, counting, folder, record_property
 ):
     settings = {**counting, "worker_max_tasks_per_child": 4, "singleton_lock_ttl": LOCK_TTL}
     workload = Workload((Stream("wait", 2, (0.05, 0.3), locks=3),), settings)
@@ -89,7 +89,7 @@ def test_the_counters_equal_the_history_although_children_are_killed_at_random(
 
     it.run()
 
-    invariants.check(it)
+    invariants.check(it, record_property)
     # A kill that fell between two bodies may have cut off a signal.
     missed = len(it.kills) - len(it.hits())
 

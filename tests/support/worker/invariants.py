@@ -1,6 +1,7 @@
 """The checker: what has to hold after any scenario, unless the scenario excuses it.
 
-Each invariant is a function of the experiment that yields what contradicts it.
+Each invariant is a function of the experiment that yields what contradicts it. If an accident
+explains a finding, it yields one of ``excuses`` instead, so that the checker can count these.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from statistics import median_high
 from typing import Any
@@ -21,6 +23,7 @@ from accident_tasks import BACK_OFF, HOLD, RATE, WAYS, Run, client
 from accidents import RENEWED_EVERY
 from celery_singleton_lock import LockHeldError
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES
+from excuses import Excuse, first_excuse, has_lost_its_lock_in_a_kill, is_requeued_by_an_old_stop
 from experiments import LOWER_RATE, NEWEST_WINS, Call, Experiment, Period
 from waiting import DEADLINE, SHORT_TTL, wait_until
 
@@ -39,13 +42,26 @@ class BrokenInvariantsError(AssertionError):
     """An experiment has come to its end, and its record shows a fault."""
 
 
-def check(it: Experiment) -> None:
-    """Check all invariants before one fails, because an experiment can take minutes."""
-    broken = [
-        f"{check.__name__}: {len(found)} times, such as {found[0]}"
-        for check in INVARIANTS
-        if check not in it.scenario.excused and (found := list(check(it)))
-    ]
+def check(it: Experiment, record_property: Callable[[str, object], None]) -> None:
+    """Check all invariants before one fails, because an experiment can take minutes.
+
+    pytest's ``record_property`` takes the counts of excuses to ``run_summary``, also under xdist.
+    """
+    counts = {excuse.value: 0 for excuse in Excuse}
+    broken = []
+    for function in INVARIANTS:
+        faults = []
+        for found in function(it):
+            if isinstance(found, Excuse):
+                counts[found.value] += 1
+            else:
+                faults.append(found)
+        if function in it.scenario.excused:
+            counts[f"the scenario excuses {function.__name__}"] = len(faults)
+        elif faults:
+            broken.append(f"{function.__name__}: {len(faults)} times, such as {faults[0]}")
+    record_property("excuses", counts)
+    record_property("calls", len(it.calls))
     if broken:
         when = f"With --seed={it.given.seed}, from {it.began:.1f} on the clock of the runs:"
         raise BrokenInvariantsError("\n".join([when, *broken]))
@@ -95,14 +111,16 @@ def no_lock_is_left(it: Experiment) -> Found:
 
 @invariant
 def each_lock_is_free_for_one_more_call(it: Experiment) -> Found:
-    # A snapshot may have brought back the reservation of a call that has ended.
-    patience = 2 * SHORT_TTL if it.losses else 0
-    calls = [
-        wait_until(lambda lock=lock: it.call(lock), f"{lock} takes a call", patience)
-        for lock in it.locks
-    ]
-    for call in calls:
+    calls = []
+    for lock in it.locks:
+        call = it.call(lock)
+        # A snapshot may have brought back the reservation of a call that has ended.
+        if not call and it.losses:
+            yield Excuse.RESERVED_AFTER_LOSS
+            call = wait_until(partial(it.call, lock), f"{lock} takes a call", 2 * SHORT_TTL)
+        assert call, f"{lock} takes no call"
         call.is_last = True
+        calls.append(call)
     it.work_until(lambda: all(call.state != states.PENDING for call in calls), "they have ended")
     yield from (call for call in calls if call.state != states.SUCCESS)
     yield from _remaining(lambda: it.running() or it.statuses(), DEADLINE)
@@ -136,10 +154,17 @@ def never_more_runs_than_the_limit(it: Experiment) -> Found:
         for run in runs:
             others = [other for other in others if other.end > run.start]
             is_lowered = not run.workflow and any(period.covers(run) for period in it.overrides)
-            holders = {peer.workflow or peer.fencing_token or peer for peer in (*others, run)}
-            if len(holders) > (1 if is_lowered else lock.limit):
-                yield lock, *others, run
-            others += [run] * (run not in lost)
+            limit = 1 if is_lowered else lock.limit
+            with_lease = [other for other in others if other not in lost]
+            if _count_holders(*with_lease, run) > limit:
+                yield lock, *with_lease, run
+            elif _count_holders(*others, run) > limit:
+                yield Excuse.OVERLAP_AFTER_LOSS
+            others.append(run)
+
+
+def _count_holders(*runs: Run) -> int:
+    return len({run.workflow or run.fencing_token or run for run in runs})
 
 
 @invariant
@@ -163,11 +188,15 @@ def fencing_tokens_grow(it: Experiment) -> Found:
         yield from ((a, b) for a, b in pairwise(runs) if a.fencing_token >= b.fencing_token)
 
 
+def _ignores_rates(it: Experiment, run: Run) -> bool:
+    return run.is_old and not it.scenario.earlier.has_rates
+
+
 def _paced(it: Experiment) -> Iterator[tuple[list[Run], float]]:
     """The runs that count for each rate, and its period. A release without rates ignores them."""
     for lock in it.locks:
         if "lock_rate" in WAYS[lock.way]:
-            runs = [run for run in it.runs(lock) if not run.is_old or it.scenario.earlier.has_rates]
+            runs = [run for run in it.runs(lock) if not _ignores_rates(it, run)]
             yield [run for run in runs if run.fencing_token], WAYS[lock.way].get("period", 1)
 
 
@@ -182,6 +211,8 @@ def _too_many(runs: list[Run], allowed: int, period: float) -> Found:
 @invariant
 def the_rate_holds(it: Experiment) -> Found:
     """Exactly, by the clock of Redis: a fencing token is its time in µs."""
+    paced = (run for lock in it.locks if "lock_rate" in WAYS[lock.way] for run in it.runs(lock))
+    yield from (Excuse.RELEASE_WITHOUT_RATES for run in paced if _ignores_rates(it, run))
     for runs, period in _paced(it):
         yield from _too_many(runs, RATE, period)
         yield from (run for n, run in enumerate(runs) if run.start - it.began < n // RATE * period)
@@ -204,8 +235,8 @@ def the_minimum_hold_keeps_calls_apart(it: Experiment) -> Found:
     for lock in it.locks:
         if "lock_min_hold_from_start" in WAYS[lock.way]:
             for a, b in pairwise(run for run in it.runs(lock) if not run.workflow):
-                if b.start_us < a.fencing_token + HOLD * 1e6 and not _is_killed_between(it, a, b):
-                    yield a, b
+                if b.start_us < a.fencing_token + HOLD * 1e6:
+                    yield Excuse.HOLDER_KILLED if _is_killed_between(it, a, b) else (a, b)
 
 
 def _is_killed_between(it: Experiment, run: Run, later: Run) -> bool:
@@ -232,11 +263,13 @@ def nothing_is_interrupted_in_a_pause(it: Experiment) -> Found:
 @invariant
 def nothing_starts_in_a_back_off(it: Experiment) -> Found:
     """Unless the store was down and never heard of it, or an operator has resumed the lock."""
-    runs, gaps = it.runs(), [*it.outages, *((pause.until, pause.until) for pause in it.pauses)]
+    runs = it.runs()
     for period in it.back_offs:
-        began = period.until - BACK_OFF
-        if not any(since < period.until and began < until + BACK_OFF for since, until in gaps):
-            yield from ((run, period) for run in runs if period.covers(run))
+        earliest = period.until - 2 * BACK_OFF
+        was_down = any(since < period.until and earliest < until for since, until in it.outages)
+        was_resumed = any(earliest < pause.until < period.until for pause in it.pauses)
+        excuses = {Excuse.BACK_OFF_IN_OUTAGE: was_down, Excuse.BACK_OFF_RESUMED: was_resumed}
+        yield from (first_excuse(excuses) or (run, period) for run in runs if period.covers(run))
 
 
 @invariant
@@ -271,12 +304,13 @@ def no_call_is_lost(it: Experiment) -> Found:
     leaves the body to its dead self.
     """
     steps = re.findall(r"\[(\S+)\] succeeded before the worker was lost", it.fleet.logs())
-    steps += _parts_of_complete_chords()
-    stalled = {run.root_id for run in it.runs() if run.task_id in steps}
+    excuses = dict.fromkeys(steps, Excuse.STEP_NOT_REPORTED)
+    excuses |= dict.fromkeys(_parts_of_complete_chords(), Excuse.CHORD_BODY_NOT_SENT)
+    stalled = {run.root_id: excuses[run.task_id] for run in it.runs() if run.task_id in excuses}
     it.read()
     for task_id, call in it.unfinished.items():
-        if task_id not in stalled:
-            yield call, [run for run in it.runs(call.lock) if run.root_id == task_id][-3:]
+        runs = [run for run in it.runs(call.lock) if run.root_id == task_id]
+        yield stalled.get(task_id, (call, runs[-3:]))
 
 
 @invariant
@@ -286,12 +320,8 @@ def calls_end_as_their_policy_says(it: Experiment) -> Found:
 
     def is_right(call: Call) -> bool:
         policy = WAYS[call.way].get("on_conflict", "wait")
-        if call.is_revoked and call.state == states.REVOKED:
-            return True
-        if call.way == "workflow":  # its steps fail if a kill has cost it the lock
-            return call.state == states.SUCCESS or any(call.published < at for at in it.copyings)
         if "canvas" in WAYS[call.way]:
-            return call.state == states.SUCCESS or call.task_id in killed
+            return call.state == states.SUCCESS
         if call.state == states.SUCCESS:
             is_its_result = call.result == call.task_id or policy == "join"
             return is_its_result and (call.lock.label, call.result) in have_run
@@ -299,7 +329,17 @@ def calls_end_as_their_policy_says(it: Experiment) -> Found:
             return call.state == states.FAILURE and isinstance(call.result, LockHeldError)
         return call.state == states.REVOKED and policy not in ("wait", "join")
 
-    yield from (call for call in it.calls if call.state != states.PENDING and not is_right(call))
+    for call in it.calls:
+        if call.state == states.PENDING or is_right(call):
+            continue
+        if call.is_revoked and call.state == states.REVOKED:
+            yield Excuse.REVOKED
+        elif call.way == "workflow":
+            yield Excuse.WORKFLOW_LOST_LOCK if has_lost_its_lock_in_a_kill(it, call) else call
+        elif "canvas" in WAYS[call.way] and call.task_id in killed:
+            yield Excuse.CANVAS_KILLED
+        else:
+            yield call
 
 
 @invariant
@@ -315,8 +355,9 @@ def the_newest_call_wins(it: Experiment) -> Found:
         done = [run.root_id for run in runs if run.is_done]
         newest = [call for call in calls if call.is_newest or call is calls[-1]]
         yield from (call for call in newest if call.task_id not in done)
-        if not it.losses and done[-1:] != [calls[-1].task_id]:
-            yield f"the last to run was {done[-1:]}, and not {calls[-1]}"
+        if done[-1:] != [calls[-1].task_id]:
+            fault = f"the last to run was {done[-1:]}, and not {calls[-1]}"
+            yield Excuse.NEWEST_FORGOTTEN if it.losses else fault
 
 
 def _repeats(it: Experiment) -> Iterator[tuple[Run, Run, bool]]:
@@ -346,32 +387,39 @@ def no_success_runs_again(it: Experiment) -> Found:
     }
     for before, run, may_be_copy in _repeats(it):
         is_forgotten = any(before.start < e.done and e.began < run.start for e in it.losses)
-        if run.start > it.successes.get(run.task_id, math.inf) and run.task_id not in forked:
-            yield from [run] * (not (may_be_copy and is_forgotten))
+        if run.start > it.successes.get(run.task_id, math.inf):
+            excuses = {
+                Excuse.SUCCESS_FORKED: run.task_id in forked,
+                Excuse.SUCCESS_FORGOTTEN: may_be_copy and is_forgotten,
+            }
+            yield first_excuse(excuses) or run
 
 
 @invariant
 def only_a_kill_a_retry_or_a_copy_starts_a_call_again(it: Experiment) -> Found:
     killed = {pid for kill in it.kills for pid in kill.pids}
     for before, run, may_be_copy in _repeats(it):
-        if not (may_be_copy or before.pid in killed or run.retries == before.retries + 1):
-            yield before, run
+        excuses = {
+            Excuse.CALL_RETRIED: run.retries == before.retries + 1,
+            Excuse.CALL_KILLED: before.pid in killed,
+            Excuse.CALL_COPIED: may_be_copy,
+        }
+        yield first_excuse(excuses) or (before, run)
 
 
 @invariant
 def only_a_kill_or_a_loss_starts_a_plain_step_again(it: Experiment) -> Found:
-    """It has no lock that would keep a copy of its message from running, beside it or after it.
-
-    Release 0.2 leaves no marker for it, and its warm shutdown may requeue a step that still runs.
-    """
-    stops = it.old_stops if it.old and not it.scenario.earlier.marks_plain_steps else []
+    """It has no lock that would keep a copy of its message from running, beside it or after it."""
     steps = (run for run in it.runs() if run.message and not run.fencing_token)
     for a, b in pairwise(sorted(steps, key=lambda run: run.message)):
-        is_forgotten = any(a.start < loss.done and loss.began < b.start for loss in it.losses)
-        is_requeued = any(a.pid in pids and at < b.start for pids, at in stops)
-        is_excused = is_forgotten or is_requeued or _is_killed_between(it, a, b)
-        if a.message == b.message and not is_excused:
-            yield a, b
+        if a.message == b.message:
+            is_forgotten = any(a.start < loss.done and loss.began < b.start for loss in it.losses)
+            excuses = {
+                Excuse.STEP_KILLED: _is_killed_between(it, a, b),
+                Excuse.STEP_FORGOTTEN: is_forgotten,
+                Excuse.STEP_REQUEUED: is_requeued_by_an_old_stop(it, a, b),
+            }
+            yield first_excuse(excuses) or (a, b)
 
 
 @invariant
