@@ -79,16 +79,16 @@ def test_a_run_waits_for_a_held_lock_but_not_for_long(app, caplog):
     caplog.set_level(logging.INFO, "celery_singleton_lock")
     wait = app.tasks["wait"]
 
-    # This comes first, because a worker reads the setting when it parks its first run.
-    with held(wait.lock(8)), settings(app, singleton_longest_wait=0.1):
-        other = wait.delay(8)
-        with pytest.raises(LockHeldError, match="singleton_longest_wait"):
-            value(other)
-
     with held(wait.lock(7)), assert_not_run(wait):
         result = wait.delay(7)
         wait_until(lambda: wait.lock(7).key in caplog.text, "the run has found the lock held")
     assert value(result) == 7
+
+    # The worker has parked a run by now, and still has to notice the new setting.
+    with held(wait.lock(8)), settings(app, singleton_longest_wait=0.1):
+        other = wait.delay(8)
+        with pytest.raises(LockHeldError, match="singleton_longest_wait"):
+            value(other)
 
 
 def test_a_run_that_loses_its_lock_notices(app):

@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any
 
 from ...internals import note_timer_entry
@@ -137,14 +136,9 @@ class WaitTimers:
         # At the limit, the broker would deliver the message again.
         return max(0.0, min(limit / 3, _seconds_to_expiry(request)))
 
-    @cached_property
-    def _longest_wait(self) -> float:
-        """Cached, because Celery is slow to look up a setting that is not set."""
-        return longest_wait(self._consumer.app)
-
     def _patience(self, request: BaseRequest, uncounted: float = 0.0) -> float:
         """Seconds that the run may still wait. ``uncounted`` seconds of its wait do not count."""
-        longest = self._longest_wait
+        longest = longest_wait(self._consumer.app)
         timeout = options_of(request).lock_wait_timeout
         if timeout is not None:
             longest = min(longest, timeout)
