@@ -76,6 +76,8 @@ class Overflow:
     #: Whether the worker was full when it last parked a run.
     _has_overflown: bool = False
     _asked_at: float = 0.0
+    #: Whether the broker has yet to answer which queues are empty.
+    _is_asking: bool = False
     #: Queue → the last new call from there that was to go to a backlog.
     _last_moved: dict[str, Any] = field(default_factory=dict)
 
@@ -309,8 +311,13 @@ class Overflow:
         """
         if time.monotonic() < self._asked_at + 0.5 or not self._mover.can_send_back:
             return
+        # One thread both asks and sends. If the broker answers slowly, a question per heartbeat
+        # would pile up there, and hold up the runs that are leaving for ever longer.
+        if self._is_asking or self._mover.leaving:
+            return
         if queues := self._decide(self._queues_of_surplus, keys):
             self._asked_at = time.monotonic()
+            self._is_asking = True
             self._mover.if_empty(queues, partial(self._send_back, keys))
 
     def _queues_of_surplus(self, lines: WorkerLines, keys: Collection[str]) -> set[str]:
@@ -329,6 +336,7 @@ class Overflow:
         return [run for run in runs if can_move(request_of(run)) and _source(run) not in backlogs]
 
     def _send_back(self, keys: Collection[str], queues: Collection[str]) -> None:
+        self._is_asking = False
         runs = sorted(self._decide(self._sharable, keys), key=in_order)
         runs = [run for run in runs if request_of(run).delivery.queue in queues]
         if not self._mover.has_backlogs:
