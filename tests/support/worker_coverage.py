@@ -8,7 +8,11 @@ import signal
 import time
 from contextlib import suppress
 
-IS_MEASURED = "COVERAGE_PROCESS_CONFIG" in os.environ
+_VARIABLE = "COVERAGE_PROCESS_CONFIG"
+IS_MEASURED = _VARIABLE in os.environ
+#: For the environment of a worker on gevent or eventlet. Their switches confuse the tracer, and its
+#: mode for greenlets can hang in tests that stop a thread.
+UNMEASURED = {_VARIABLE: ""}
 #: Celery does not use it. It ends a process that has no handler, which is about to happen anyway.
 SAVE = signal.SIGPROF
 #: Seconds. A process that hangs in C code never saves.

@@ -244,14 +244,13 @@ def test_the_renewal_thread_starts_while_a_manual_lock_is_still_waiting(app, mon
     renewer, started = AppLocks.of(app)._renewer, []
     held = elsewhere(lock(app, "inventory", "anvil").acquire)
     renewer.forget(held._lease)
-    monkeypatch.setattr(renewer, "start", lambda: started.append(True))
+    monkeypatch.setattr(renewer, "start", lambda: started.append(held.release()))
     assert lock(app, "inventory", "anvil").acquire() is None
     assert started == []
 
-    assert lock(app, "inventory", "anvil").acquire(wait_timeout=0.01) is None
+    assert lock(app, "inventory", "anvil").acquire(wait_timeout=DEADLINE).release()
 
-    assert started
-    held.release()
+    assert started[0]  # the lock was still held then
 
 
 def test_released_leases_are_forgotten(app):

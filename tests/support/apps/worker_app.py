@@ -32,7 +32,6 @@ from history import KEPT_FOR, History, Run
 from old_hangs import prevent_old_hangs
 from queue_kinds import queues_of
 from waiting import DEADLINE, SHORT_TTL
-from worker_coverage import save_when_asked
 from worker_environment import ENVIRONMENT_VARIABLE
 
 #: What all lock keys of these tasks match, and nobody else's.
@@ -42,7 +41,6 @@ LONGEST_HOLD = 6 * DEADLINE
 
 logging.getLogger("celery_singleton_lock").setLevel(logging.DEBUG)  # Celery's own: INFO
 prevent_old_hangs()
-save_when_asked()  # for gevent and eventlet, whose workers do not start as a Program
 
 
 def new_app(name: str, **options: Any) -> Celery:

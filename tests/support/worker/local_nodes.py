@@ -30,6 +30,7 @@ from pytest_docker_tools.exceptions import ContainerFailed
 from redis_server import END_WITH_PARENT
 from waiting import DEADLINE, wait_until
 from warm_python import Program, end
+from worker_coverage import UNMEASURED
 from worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
 
 #: Pools for which Celery changes modules before it imports them.
@@ -164,7 +165,7 @@ class LocalWorker(LocalProcess, CeleryWorkerContainer):
         with self._log.open("ab") as log:
             self.process = subprocess.Popen(
                 self.command(),
-                env=self._environment(),
+                env=self._environment() | UNMEASURED,
                 cwd=self._folder,  # Celery puts it first on the path: not where the package lies
                 stdin=subprocess.DEVNULL,
                 stdout=log,

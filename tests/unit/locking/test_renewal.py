@@ -18,6 +18,7 @@ from celery_singleton_lock.locking.child_lease import ChildLease
 from celery_singleton_lock.locking.renewal import LeaseRenewer
 from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest
 from waiting import DEADLINE
+from worker_coverage import IS_MEASURED
 
 
 class Renewal(LeaseRenewer):
@@ -88,6 +89,7 @@ def test_a_thread_that_could_not_start_is_started_with_the_next_lease(new_lease,
     assert renewer._thread.is_alive()
 
 
+@pytest.mark.skipif(IS_MEASURED, reason="the signal would leave the mutex of coverage.py locked")
 def test_a_signal_that_raises_never_leaves_the_renewal_locked(new_lease, lost):
     # Given a soft time limit that comes up while a run begins and ends
     def come_up(*_):
