@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from ..state import StateKey
@@ -32,16 +32,16 @@ class LockKeys(NamedTuple):
 class AppHooks:
     """A feature adds these to an app when the first task that uses it is bound."""
 
-    def lock_keys(self, key: str, message: Any = None) -> LockKeys:  # noqa: ARG002
+    def lock_keys(self, key: str, message: Any = None) -> LockKeys:
         """The keys if the calling code, or else the run of ``message``, asks for ``key``."""
-        return LockKeys(key, key)
+        raise NotImplementedError
 
     def on_move(self, message: Any, queue: str, key: str, urgency: int) -> None:
         """A call from ``queue`` that waits for ``key`` returns to the broker. Must not block."""
 
-    def discarding(self, message: Any) -> AbstractContextManager[None]:  # noqa: ARG002
+    def discarding(self, message: Any) -> AbstractContextManager[None]:
         """A block in which a call from a backlog is ended."""
-        return nullcontext()
+        raise NotImplementedError
 
 
 #: Of an app: what features have added for all its tasks.

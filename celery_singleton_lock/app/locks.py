@@ -123,7 +123,7 @@ class AppLocks:
         return known.get(meanwhile) or known.setdefault(meanwhile, Refusals(meanwhile))
 
     def enclosing_lease(
-        self, keys: Iterable[str], limit: float | Callable[..., float] = 1
+        self, keys: Iterable[str], limit: float | Callable[..., float]
     ) -> StoreLease | None:
         """The lease on one of ``keys`` that this thread, greenlet or asyncio task holds, if any.
 
@@ -346,7 +346,7 @@ class Hold:
         self._locks.forget(self)
         return True
 
-    def announce(self, waited: float = 0.0, requeues: int = 0) -> None:
+    def announce(self, waited: float, requeues: int = 0) -> None:
         """Send ``lock_acquired``, and have the lease send ``lock_released`` when it is freed."""
         self.lease.on_freed = self._emit_end
         if lock_acquired.receivers:

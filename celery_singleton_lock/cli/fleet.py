@@ -82,7 +82,7 @@ def ask_fleet(app: Any, seconds: float) -> Fleet:
     # Hold a lock while we ask. A worker that sees its holder uses the same store as we do.
     with _probe(app) as (key, probe_id):
         answers = ask_workers(app, COMMAND, seconds, with_locks, probe=key)
-        here = describe_setup(app, probe=key)
+        here = describe_setup(app, worker=None, probe=key)
     setups = {worker: answer["setup"] for worker, answer in answers.items() if answer.get("setup")}
     locks = Locks(app)
     statuses, paused, limited_tasks = survey(locks)

@@ -226,9 +226,7 @@ class Waiting:
 
     def after_outage(self) -> Waiting:
         """A copy with the store's outage ended. Its duration does not count as waiting time."""
-        if self.away_since is None:
-            return self
-        if self.since is None:
+        if self.since is None or self.away_since is None:
             return self._with(away_since=None)
         return self._with(since=self.since + time.time() - self.away_since, away_since=None)
 

@@ -26,7 +26,7 @@ PACKAGES = ("celery-singleton-lock", "celery", "kombu", "redis")
 STORE_ANSWERS_IN = 0.5
 
 
-def describe_setup(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
+def describe_setup(app: Any, worker: Any, probe: str) -> dict[str, Any]:
     """Versions, settings and warnings of this process, as data for JSON and without secrets.
 
     Args:
@@ -123,7 +123,7 @@ def _on_locks(app: Any, probe: str) -> dict[str, Any]:
         try:
             report["clock_ahead"] = locks.store.check(probe_key(locks.address.key_prefix))
             # The asking process has this lock. If we see its holder, both use one store.
-            holder = locks.store.holder(probe) if probe else None
+            holder = locks.store.holder(probe)
             report["probe"] = holder.task_id if holder else ""
             report["store_concerns"] = locks.store.concerns()
         except SingletonError as error:

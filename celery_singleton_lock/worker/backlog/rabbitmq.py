@@ -386,9 +386,8 @@ class RabbitMQ(Broker):
         yield from map(channel.message_to_python, received)
 
     def drop(self, calls: Sequence[Call]) -> None:
-        if calls:
-            calls[-1].message.ack(multiple=True)
-            self._acks[calls[-1].backlog] += 1
+        calls[-1].message.ack(multiple=True)
+        self._acks[calls[-1].backlog] += 1
 
     # --- in a worker's main loop ---
 
@@ -464,7 +463,7 @@ class RabbitMQ(Broker):
     def has_fetched(self, backlog: Backlog) -> bool:
         return self._fetching.has_messages(backlog_queue_name(backlog))
 
-    def stop_fetching(self, backlog: Backlog, refuses: bool = False) -> None:
+    def stop_fetching(self, backlog: Backlog, refuses: bool) -> None:
         self._fetching.cancel(backlog_queue_name(backlog), refuses)
 
     def tidy_up(self) -> None:

@@ -386,11 +386,11 @@ class Redis(Broker):
         return self._take_a_step(backlog, calls, lambda call: self.put_back([call]))
 
     def drop(self, calls: Sequence[Call]) -> None:
-        if tags := [call.message.delivery_tag for call in calls]:
-            with self._client.pipeline() as pipe:
-                pipe.hdel(self._unacked, *tags)
-                pipe.zrem(self._index, *tags)
-                pipe.execute()
+        tags = [call.message.delivery_tag for call in calls]
+        with self._client.pipeline() as pipe:
+            pipe.hdel(self._unacked, *tags)
+            pipe.zrem(self._index, *tags)
+            pipe.execute()
 
     def put_back(self, calls: Sequence[Call]) -> None:
         self.add(calls)
@@ -525,7 +525,7 @@ class Redis(Broker):
     def has_fetched(self, backlog: Backlog) -> bool:
         return backlog in self._windows and bool(self._windows[backlog].messages)
 
-    def stop_fetching(self, backlog: Backlog, refuses: bool = False) -> None:
+    def stop_fetching(self, backlog: Backlog, refuses: bool) -> None:
         self._windows.pop(backlog, None)
 
     def renew(self, message: Any) -> bool:

@@ -159,10 +159,6 @@ class Broker:
 
     # --- in any process ---
 
-    def concerns(self, queues: Collection[str]) -> Iterator[str]:
-        """Warnings about how these queues are set up in the broker, one line each."""
-        return iter(())
-
     def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
         """The backlogs of these queues, and how many calls each has. Some may be empty."""
         return {}
@@ -194,7 +190,7 @@ class Broker:
         Large calls come in smaller numbers. If this process dies before either, the broker
         delivers them again.
         """
-        return []
+        raise NotImplementedError
 
     def _take_a_step(
         self, backlog: Backlog, calls: Iterable[Call], put_back: Callable[[Call], None]
@@ -286,7 +282,7 @@ class Broker:
 
     def allows_backlogs(self, queue: str) -> bool:
         """Whether a backlog of this queue would be as durable as the queue."""
-        return False
+        raise NotImplementedError
 
     def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
         """Move the next calls straight from the queue of ``last`` to their backlogs, if possible.
@@ -311,16 +307,16 @@ class Broker:
         Returns:
             Whether to call this again at once, because it has done only a part.
         """
-        return False
+        raise NotImplementedError
 
     def forget(self, message: Any) -> None:
         """Count a fetched message no longer against the window, if the broker allows that."""
 
     def has_fetched(self, backlog: Backlog) -> bool:
         """Whether calls that this worker has fetched from a backlog count against its window."""
-        return False
+        raise NotImplementedError
 
-    def stop_fetching(self, backlog: Backlog, refuses: bool = False) -> None:
+    def stop_fetching(self, backlog: Backlog, refuses: bool) -> None:
         """Receive no more calls from a backlog. With ``refuses``, not even those on their way."""
 
     def tidy_up(self) -> None:

@@ -119,6 +119,7 @@ class SQS(Broker):
     # --- what the queues are like ---
 
     def concerns(self, queues: Collection[str]) -> Iterator[str]:
+        """Warnings about how these queues are set up in the broker, one line each."""
         for queue in queues:
             if 0 < (most := self._queue_attributes(queue).max_receives) < FEWEST_RECEIVES:
                 yield (
