@@ -75,9 +75,9 @@ class Dozes:
         """Those of these locks that have no doze, or one that is over."""
         now = self._clock()
         with self._mutex:
-            self._alert_until = {
-                key: until for key, until in self._alert_until.items() if until > now
-            }
+            # A generator, because a signal in a comprehension could leave the mutex locked.
+            alerts = ((key, until) for key, until in self._alert_until.items() if until > now)
+            self._alert_until = dict(alerts)
         return [key for key in keys if self._dozes.get(key, (now,))[0] <= now]
 
     def left(self, keys: Iterable[str]) -> float | None:

@@ -11,11 +11,13 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from inspect import signature
 from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock
 
 import redis
+from amqp import Channel
 from celery import Celery
 
 import released
@@ -29,6 +31,15 @@ from steady import S, steady
 BACKLOG = Backlog("orders", LOCK)
 #: Task id → its place in line. They arrive in this order, and the places differ in length.
 PLACES = {"third": 1000, "first": 7, "second": 80}
+
+
+def _flags(declaration: Any) -> tuple[bool, ...]:
+    """What py-amqp sends for a call of ``queue_declare``, however its arguments were passed."""
+    bound = signature(Channel.queue_declare).bind(None, *declaration.args, **declaration.kwargs)
+    bound.apply_defaults()
+    return tuple(
+        bound.arguments[name] for name in ("passive", "durable", "exclusive", "auto_delete")
+    )
 
 
 @contextmanager
@@ -83,7 +94,7 @@ def leave_in_rabbitmq(kind: str) -> dict[str, Any]:
     return {
         # As one text, because RabbitMQ refuses a declaration with an additional argument, too.
         "queues": {
-            call.args[0]: repr((call.args[1:], sorted(call.kwargs["arguments"].items())))
+            call.args[0]: repr((_flags(call), sorted(call.kwargs["arguments"].items())))
             for call in channel.queue_declare.call_args_list
         },
         "listed in": channel.basic_publish.call_args.kwargs["routing_key"],
