@@ -94,6 +94,9 @@ with start_worker(app, pool="threads", concurrency=2, perform_ping_check=False):
             time.sleep(0.01)
     print("in line:", sorted(run.get(timeout=60) for run in waiting))
     print("in total:", [call.get(timeout=60) for call in calls])
+    give_up_at = time.monotonic() + 10  # less than the TTL, so that no lock just expires
+    while list(locks(app)) and time.monotonic() < give_up_at:
+        time.sleep(0.01)  # Celery stores a result before the lock is released
     print("free:", not list(locks(app)), flush=True)
     os._exit(0)  # a worker takes seconds to stop
 """
