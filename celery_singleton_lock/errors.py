@@ -115,7 +115,8 @@ class KeyDerivationError(SingletonError):
 class LockHeldError(SingletonError):
     """The lock is held by someone else, so this task or ``with`` block did not start.
 
-    Either the task has ``on_conflict="fail"``, or it has waited for too long.
+    Either the task has ``on_conflict="fail"``, or it has waited for too long. With ``"fail"``, it
+    is also raised if an equal call has succeeded within the ``lock_duplicate_window``.
 
     Attributes:
         message: What happened.

@@ -91,8 +91,9 @@ lock_released = Signal(name="lock_released", providing_args={"event"})
 #: A task has lost its lock while it is still running. This is usually sent from the thread that
 #: renews locks.
 lease_lost = Signal(name="lease_lost", providing_args={"event"})
-#: A task has found its lock held, or a call was not sent because it is a duplicate. A waiting task
-#: sends this once, however often it tries, and once more if it gives up.
+#: A task has found its lock held or repeats a success within its ``lock_duplicate_window``, or a
+#: call was not sent because it is a duplicate. A waiting task sends this once, however often it
+#: tries, and once more if it gives up.
 lock_refused = Signal(name="lock_refused", providing_args={"event"})
 #: This process can no longer reach the lock store.
 outage_began = Signal(name="outage_began", providing_args={"event"})

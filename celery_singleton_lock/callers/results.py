@@ -20,7 +20,9 @@ _PACKAGE = __name__.partition(".")[0]
 
 
 class DuplicateTaskError(LockHeldError, TaskRevokedError):
-    """The task was skipped because another task, named in ``holder``, held the lock.
+    """The task was skipped as a duplicate of the task that ``holder`` names.
+
+    That task held the lock, or had succeeded within the ``lock_duplicate_window``.
 
     ``.get()`` raises this for a skipped task. It is a subclass of Celery's ``TaskRevokedError``, so
     code that handles revoked tasks handles skipped ones too, and of ``LockHeldError``. A process

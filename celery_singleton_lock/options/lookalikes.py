@@ -25,7 +25,7 @@ from .policies import POLICIES
 _FOREIGN_OPTIONS: Mapping[str, tuple[str, str]] = {
     "unique_on": ("celery-singleton", "lock_args, with on_conflict"),
     "raise_on_duplicate": ("celery-singleton", 'on_conflict="fail"'),
-    "lock_expiry": ("celery-singleton", "lock_min_hold_from_start, or nothing"),
+    "lock_expiry": ("celery-singleton", "lock_duplicate_window, or nothing"),
     "once": ("celery-once", "lock_scope, lock_args and on_conflict"),
     "heimdall": ("celery-heimdall", "lock_scope, lock_args and on_conflict"),
 }

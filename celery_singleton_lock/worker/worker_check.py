@@ -94,7 +94,8 @@ def _conditions(worker: Any) -> Iterator[str]:
     checked = (getattr(task, "_singleton_checked", None) for task in worker.app.tasks.values())
     if any(getattr(options, "is_workflow", False) for options in checked):
         yield "workflow"
-        yield f"workflow, {worker.app.conf.get('worker_pool_start_method')}"
+        if is_spawning(worker):
+            yield "workflow, spawn"
     if "celery_singleton_lock.apps" in sys.modules:
         yield "django"
 

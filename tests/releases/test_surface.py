@@ -15,6 +15,7 @@ import pytest
 
 import surface
 from breaks import breaks
+from pages import ROOT
 from released import RELEASES, run_with
 
 
@@ -97,3 +98,11 @@ def test_a_changed_value_is_reported_with_its_old_and_new_value():
     assert breaks(["ttl by default: 30.0"], ["ttl by default: 60.0"]) == [
         "ttl by default: was 30.0, is 60.0"
     ]
+
+
+def test_the_api_page_names_each_public_module():
+    page = (ROOT / "docs" / "reference" / "api.md").read_text("utf-8")
+    paragraph = page.partition("**The public modules**")[2].partition("\n\n")[0]
+    modules = {name.partition(".")[2] for name in surface.PUBLIC} - {""}
+
+    assert modules <= set(paragraph.split("`"))

@@ -203,7 +203,7 @@ def test_the_versions_in_the_message_are_those_of_the_manual():
 def start(monkeypatch, caplog):
     """Checks a worker that lacks a name. Returns "refuses", "warns" or "starts"."""
 
-    def start(path, name, broker="redis://", pool=prefork, scope=None, **settings):
+    def start(path, name, broker="redis://", pool=prefork, scope=None, method="fork", **settings):
         app = Celery("shop", broker=broker, set_as_current=False, changes=settings)
 
         @app.task(base=SingletonTask, lock_scope=scope, shared=False)
@@ -211,6 +211,7 @@ def start(monkeypatch, caplog):
 
         app.finalize()
         with monkeypatch.context() as patch:
+            patch.setattr("billiard.get_start_method", lambda: method)
             remove(patch, path, name)
             try:
                 StoreCheck(SimpleNamespace(app=app, pool_cls=pool.TaskPool))
@@ -234,7 +235,7 @@ def start(monkeypatch, caplog):
         (REQUEST, "send_event", {}, "warns"),
         (REQUEST, "send_event", {"pool": solo}, "refuses"),
         (TASK, "__trace__", {"scope": "workflow"}, "starts"),
-        (TASK, "__trace__", {"scope": "workflow", "worker_pool_start_method": "spawn"}, "refuses"),
+        (TASK, "__trace__", {"scope": "workflow", "method": "spawn"}, "refuses"),  # as on macOS
         (REQUEST, "errbacks", {}, "starts"),
         (REQUEST, "errbacks", {"scope": "workflow"}, "refuses"),
         ("kombu.transport.base:Transport", "driver_type", {}, "refuses"),

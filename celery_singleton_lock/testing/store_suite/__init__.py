@@ -32,8 +32,8 @@ fixtures::
 Class attributes declare what else your store supports, and turn on the tests for it:
 ``knows_limits = True`` for ``lock_limit``, ``knows_rates = True`` for ``lock_rate``, and
 ``knows_wildcards = True`` for pausing all locks of a task. ``back_off()``, ``set_limit()``,
-``lock_scope="workflow"`` and ``on_conflict="interrupt"`` only work with the built-in stores and
-their subclasses.
+``lock_duplicate_window``, ``lock_scope="workflow"`` and ``on_conflict="interrupt"`` only work with
+the built-in stores and their subclasses.
 """
 
 import pytest

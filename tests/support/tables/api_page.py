@@ -24,6 +24,11 @@ HEAD = """\
 Import these names from `celery_singleton_lock`, unless their section says otherwise.
 [Task options](options.md) have a page of their own. A *lock key* is the string that identifies one
 lock; `task.lock(…).key` gives you the key of a call.
+
+**The public modules** are the package itself and its `errors`, `signals`, `task`, `django`, `apps`,
+`django_admin` (with its `admin` and `models`), `prometheus`, `testing` and `testing.store_suite`.
+A lock store of your own may also use `locking.stores.base`, `locking.stores.memory` and
+`locking.keys`. All other modules are private, so any release may change them.
 """
 #: Title → the introduction, and each module with the names that it defines.
 SECTIONS = {

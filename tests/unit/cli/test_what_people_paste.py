@@ -306,7 +306,7 @@ def warnings(app):
         ("on_duplicate", "on_conflict"),
         ("unique_on", "lock_args, with on_conflict"),
         ("raise_on_duplicate", 'on_conflict="fail"'),
-        ("lock_expiry", "lock_min_hold_from_start"),
+        ("lock_expiry", "lock_duplicate_window"),
         ("once", "lock_scope, lock_args"),
         ("heimdall", "lock_scope, lock_args"),
         ("concurrency", "Did you mean lock_limit?"),
