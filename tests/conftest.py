@@ -4,7 +4,6 @@ import os
 import shutil
 import weakref
 from collections.abc import Generator, Iterator
-from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,8 +24,9 @@ import released
 from local_nodes import WORKERS, LocalRedis, LocalWorker, LocalWorkerNode, close_app
 from no_cloud import without_cloud
 from ports import ReservedPort
-from redis_server import RedisServer, RedisServerNotFound, server_binary
-from servers import redis_or_skip, sqs_or_skip
+from redis_program import RedisServerNotFound, server_binary
+from redis_server import RedisServer
+from servers import sqs_or_skip
 from sqs_server import SqsServer
 
 pytest_plugins = ["garbage_collection", "leaks", "run_summary"]
@@ -66,6 +66,9 @@ COUNTS = {
     "times_each_takes_one_lock": (200, 10_000),
     "workflows_of_tenants": (60, 1000),
 }
+
+#: Some tests have hundreds of connections.
+OPEN_FILES = 4096
 
 MARKERS = [
     "quick: the first tier, which `tox run` runs; a test without a tier's mark is in the second",
@@ -126,7 +129,7 @@ def release(unpacked: dict[released.Release, Path]) -> Path:
 @pytest.fixture(scope="session")
 def redis_server() -> Iterator[RedisServer]:
     """A Redis that all tests of one process share."""
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 
@@ -136,7 +139,7 @@ def private_server() -> Iterator[RedisServer]:
 
     Workers are killed after their test, and a lock that they have then outlives it.
     """
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 
@@ -222,14 +225,28 @@ def pytest_xdist_auto_num_workers() -> int:
 def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
-    with suppress(RedisServerNotFound):
-        server_binary()  # may need pip, which cannot reach its index afterwards
+    try:
+        # It may need pip, which cannot reach its index afterwards.
+        os.environ["SINGLETON_REDIS_SERVER"] = server_binary()
+    except RedisServerNotFound as error:  # no skip, because little would be left to test
+        raise pytest.UsageError(error) from None
+    _allow_more_open_files()
     # Not in a fixture, because importing a test module could make a client already.
     closed = ReservedPort()
     config.add_cleanup(closed.release)
     environment = without_cloud(os.environ, f"127.0.0.1:{closed.number}")
     os.environ.clear()
     os.environ.update(environment)
+
+
+def _allow_more_open_files() -> None:
+    """On macOS, a process begins with a limit of 256."""
+    import resource  # not at the top, so that Windows gets as far as the advice to use WSL
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(OPEN_FILES, hard)
+    if 0 < soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest selects by marker

@@ -21,3 +21,5 @@ beat_schedule = {
 task_ignore_result = True
 # Leave waiting messages in the queue, where they are counted and any worker can take them.
 worker_prefetch_multiplier = 1
+# On macOS, each pool process imports the app anew, and many of them start at once here.
+worker_proc_alive_timeout = 60

@@ -9,7 +9,7 @@ import redis
 from rich.console import Console
 
 from fleet import Fleet, FleetError, server_for
-from redis_server import RedisServerNotFound
+from redis_program import RedisServerNotFound
 
 from . import tasks
 from .display import Display, outcome_table

@@ -19,3 +19,5 @@ worker_prefetch_multiplier = 1
 # A buyer whose process was killed is served by another one.
 task_acks_late = True
 task_reject_on_worker_lost = True
+# On macOS, each pool process imports the app anew, and many of them start at once here.
+worker_proc_alive_timeout = 60

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
 import redis
 from rich.console import Console
 
-from fleet import Fleet, FleetError, server_for
-from redis_server import RedisServerNotFound
+from fleet import READY_WITHIN, Fleet, FleetError, server_for
+from redis_program import RedisServerNotFound
 
 from . import tasks
 from .offer import KILLED, SLOW, Offer
@@ -57,7 +58,18 @@ def _hold_sales(
             for number in range(1, workers + 1):
                 fleet.start_worker(f"{way}{number}", slots, way)
         fleet.wait_until_ready()
+        _wait_for_processes(fleet, workers * len(ways) * slots)
         with display(console, CALM.format(calm)) as shown:
             outcomes = [outcome for way in ways for outcome in hold_sale([way], calm, fleet, shown)]
         with display(console, ROUGH.format(rough, KILLED, SLOW)) as shown:
             return outcomes + hold_sale(ways, rough, fleet, shown)
+
+
+def _wait_for_processes(fleet: Fleet, count: int) -> None:
+    """Otherwise their start would slow down whichever approach is measured first."""
+    deadline = time.monotonic() + READY_WITHIN
+    while tasks.ready_processes() < count:
+        fleet.check()
+        if time.monotonic() > deadline:
+            raise FleetError(f"The worker processes are not ready after {READY_WITHIN:g} s")
+        time.sleep(0.1)

@@ -94,4 +94,9 @@ def client() -> redis.Redis:
 @worker_process_init.connect
 def connect(**_: object) -> None:
     """Connect before the sale begins, or the first buyers would pay for it."""
-    client().ping()
+    client().incr(key("processes", "ready"))
+
+
+def ready_processes() -> int:
+    """How many pool processes have started. On macOS, they take longer than their worker."""
+    return int(client().get(key("processes", "ready")) or 0)

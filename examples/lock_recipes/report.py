@@ -12,7 +12,7 @@ from rich.progress import track
 from rich.table import Table
 
 from fleet import end_if_asked
-from redis_server import RedisServerNotFound
+from redis_program import RedisServerNotFound
 
 from .table import ROWS, Result, results
 

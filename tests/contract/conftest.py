@@ -30,7 +30,8 @@ from fake_clock import FakeClock
 from fault_proxy import FaultProxy
 from fleets import ClusterFleet, SentinelFleet
 from patience import have_the_line_live_long
-from servers import LEAST_PRIVILEGES, hidden_shards, redis_or_skip
+from redis_server import RedisServer
+from servers import LEAST_PRIVILEGES, hidden_shards, socket_path
 from stopped_stores import new_stopped_store  # noqa: F401
 from stopped_time import StoppedTime
 
@@ -83,10 +84,9 @@ def redis_servers(redis_server) -> Servers:
 
 
 @pytest.fixture(scope="session")
-def limited_servers(tmp_path_factory) -> Iterator[Servers]:
+def limited_servers() -> Iterator[Servers]:
     """A Redis on a socket, for a user who may do nothing but lock."""
-    socket = tmp_path_factory.mktemp("redis") / "redis.sock"
-    with redis_or_skip("--unixsocket", str(socket)) as server:
+    with socket_path() as socket, RedisServer("--unixsocket", str(socket)) as server:
         client, rules = server.client(), LEAST_PRIVILEGES.split(" ")
         client.execute_command("ACL", "SETUSER", "locks", "reset", "on", ">pw", *rules)
         yield Servers(f"unix://locks:pw@{socket}?", [client])

@@ -8,17 +8,20 @@ from celery import Celery
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
-from servers import redis_or_skip
+from redis_server import RedisServer
+from servers import socket_path
 
 ME = Claimant("me", "celery@here", 11)
 PASSWORD = "s3cr3t-pw"
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
+def server():
     """A server that wants a password and listens on a socket too."""
-    socket = tmp_path_factory.mktemp("redis") / "redis.sock"
-    with redis_or_skip("--requirepass", PASSWORD, "--unixsocket", str(socket)) as server:
+    with (
+        socket_path() as socket,
+        RedisServer("--requirepass", PASSWORD, "--unixsocket", str(socket)) as server,
+    ):
         server.socket = socket
         yield server
 

@@ -12,7 +12,6 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from tempfile import TemporaryDirectory
 
 import anyio
 import pytest
@@ -26,6 +25,7 @@ from celery_singleton_lock.app import manual_wait
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.testing import store_away
 from patience import patient
+from servers import socket_path
 from waiting import DEADLINE, wait_until
 from worker_environment import PROGRAMS
 
@@ -453,12 +453,11 @@ def test_a_wrong_timeout_is_refused(app, value):
         lock(app, "inventory", wait_timeout=value)
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="it uses a Unix socket")
 def test_200_requests_to_an_async_view_of_which_half_are_cancelled(app, redis_servers):
     app.conf.singleton_store_url = url = patient(redis_servers.url.rstrip("?"))
     inventory = lock(app, "inventory")
     with ExitStack() as stack:
-        address = f"{stack.enter_context(TemporaryDirectory())}/socket"
+        address = str(stack.enter_context(socket_path()))
         command = [sys.executable, PROGRAMS / "async_site.py", url, address]
         stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
         stack.callback(AppLocks.of(app).store.close)

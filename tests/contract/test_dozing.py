@@ -31,8 +31,8 @@ from celery_singleton_lock.locking.stores.scripts.constants import (
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 from dozing_line import BEAT, FOR_EVER, DozingLine
 from patience import patient
+from redis_server import RedisServer
 from released_store import ReleasedStore
-from servers import redis_or_skip
 from stopped_time import StoppedTime
 
 LINE = "singleton:{7}:line:1:report:42"
@@ -42,7 +42,7 @@ SOON = 4.0
 
 @pytest.fixture(scope="module")
 def shared_server():
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 

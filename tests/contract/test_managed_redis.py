@@ -27,7 +27,7 @@ from fault_proxy import FaultProxy
 from pages import ROOT
 from ports import TO_BUS, ReservedPort
 from redis_server import RedisServer
-from servers import LEAST_PRIVILEGES, redis_or_skip
+from servers import LEAST_PRIVILEGES
 from token_provider import OPTION, accept_only
 from waiting import wait_until
 
@@ -66,7 +66,7 @@ def fetch(monkeypatch):
 
 @pytest.fixture(scope="module")
 def server():
-    with redis_or_skip("--repl-diskless-sync-delay", "0") as server:
+    with RedisServer("--repl-diskless-sync-delay", "0") as server:
         yield server
 
 
@@ -238,7 +238,7 @@ def test_a_lost_lock_is_noticed_by_a_release_that_needed_a_new_token(proxy, new_
     ],
 )
 def test_the_error_from_a_server_without_auth_does_not_contain_the_secret(new_store, fetch, url):
-    with redis_or_skip(*without("AUTH", "HELLO")) as server:
+    with RedisServer(*without("AUTH", "HELLO")) as server:
         store = new_store(url.format(f"127.0.0.1:{server.port}"))
 
         assert "unknown command" in str(error_of(store.check, PROBE))
@@ -257,7 +257,7 @@ def test_a_blocked_command_is_named_with_its_remedy(
     server, client, stack, new_store, fetch, command, is_removed
 ):
     if is_removed:
-        server = stack.enter_context(redis_or_skip(*without(command)))
+        server = stack.enter_context(RedisServer(*without(command)))
         accept_only(TOKEN, stack.enter_context(server.client()))
     else:
         client.script_flush()
@@ -293,7 +293,7 @@ def test_a_refused_success_mark_is_one_warning_and_the_lock_is_released(
 def test_the_check_finds_a_blocked_command_that_is_rarely_needed(
     server, client, new_store, fetch, command
 ):
-    with redis_or_skip("--replicaof", "127.0.0.1", str(server.port)):
+    with RedisServer("--replicaof", "127.0.0.1", str(server.port)):
         client.set("a", 1)
         wait_until(lambda: client.wait(1, 1000), "the replica is there")
         store = new_store(f"{server.url()}?confirm=1&{OPTION}")
@@ -387,7 +387,7 @@ def test_the_error_for_unconfirmed_locks_suggests_turning_confirmation_off(
 ):
     path = "celery_singleton_lock.locking.stores.client.connections.CONFIRMED_WITHIN"
     monkeypatch.setattr(path, 0.01)  # there is no replica to wait for
-    with redis_or_skip(*options) as server:
+    with RedisServer(*options) as server:
         store = new_store(f"{server.url()}?confirm={confirm}")
         for use in (USES["script"], USES["pipeline"]):
             assert re.search(said, str(error_of(use, store)))

@@ -14,7 +14,7 @@ import queuer
 from celery_singleton_lock.locking.store_lease import StoreLease
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
-from servers import redis_or_skip
+from redis_server import RedisServer
 from waiting import wait_until
 from wiretap import wiretap
 
@@ -73,7 +73,7 @@ def times(called, count):
 @pytest.fixture(scope="module")
 def observed():
     """Fifty processes that came while the lock was held, and then had it for 10 ms each."""
-    with redis_or_skip() as server, closing(store_from_url(server.url(), "the test")) as store:
+    with RedisServer() as server, closing(store_from_url(server.url(), "the test")) as store:
         store.check("singleton:{7}:1:check:1")  # brings the scripts there
         first = StoreLease(
             store,

@@ -40,7 +40,8 @@ from celery_singleton_lock.locking.stores.limits import Override
 from celery_singleton_lock.locking.stores.scripts import build_script
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES, LONGEST_DOZE
 from celery_singleton_lock.locking.stores.workflows import Report, Workflow
-from servers import LEAST_PRIVILEGES, redis_or_skip
+from redis_server import RedisServer
+from servers import LEAST_PRIVILEGES
 from stopped_time import StoppedTime
 from waiting import wait_until
 
@@ -215,7 +216,7 @@ def test_an_unreachable_server_is_a_store_error_that_names_it(nowhere):
 
 
 def test_a_missing_or_wrong_password_is_a_store_error_that_does_not_show_it():
-    with redis_or_skip("--requirepass", "s3cr3t-pw") as server:
+    with RedisServer("--requirepass", "s3cr3t-pw") as server:
         right, wrong = server.url().replace("//", "//:s3cr3t-pw@"), "wr0ng-pw"
         for url in (server.url(), right.replace("s3cr3t-pw", wrong)):
             with pytest.raises(StoreError) as caught:
@@ -229,7 +230,7 @@ def test_a_missing_or_wrong_password_is_a_store_error_that_does_not_show_it():
 
 
 def test_a_server_that_cannot_write_is_a_store_error(redis_server):
-    with redis_or_skip("--maxmemory", "1", "--maxmemory-policy", "noeviction") as server:
+    with RedisServer("--maxmemory", "1", "--maxmemory-policy", "noeviction") as server:
         store = store_from_url(server.url(), "the test")
         with pytest.raises(StoreError, match=r"OOM|maxmemory"):
             store.acquire(LockRequest(KEY, "a", 60.0, ME))
@@ -459,7 +460,7 @@ def test_the_check_detects_a_user_without_the_permissions_to_lock(
 def test_a_least_privilege_user_can_use_replica_confirmation(redis_server, client, confirm, more):
     rules = [*LEAST_PRIVILEGES.split(" "), "+wait", "+persist", *more]
     client.execute_command("ACL", "SETUSER", "limited", "reset", "on", ">pw", *rules)
-    with redis_or_skip("--replicaof", "127.0.0.1", str(redis_server.port)):
+    with RedisServer("--replicaof", "127.0.0.1", str(redis_server.port)):
         client.set("a", 1)
         wait_until(lambda: client.wait(1, 1000), "the replica is there")
         url = redis_server.url().replace("//", "//limited:pw@")
@@ -494,7 +495,7 @@ def test_a_lock_whose_expiry_cannot_be_set_is_not_left_behind(redis_server, clie
 
 
 def test_the_check_detects_a_replica(redis_server):
-    with redis_or_skip("--replicaof", "127.0.0.1", str(redis_server.port)) as replica:
+    with RedisServer("--replicaof", "127.0.0.1", str(redis_server.port)) as replica:
         store = store_from_url(replica.url(), "the test")
         with pytest.raises(StoreError, match="is a replica"):
             store.check(PROBE)
@@ -504,7 +505,7 @@ def test_the_check_detects_a_replica(redis_server):
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("has_all_slots", [False, True])
 def test_the_check_refuses_a_cluster_node_and_suggests_the_cluster_url(has_all_slots, protocol):
-    with redis_or_skip("--cluster-enabled", "yes") as node:
+    with RedisServer("--cluster-enabled", "yes") as node:
         if has_all_slots:  # and would keep each lock, as long as it has them all
             client = node.client()
             client.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
@@ -517,7 +518,7 @@ def test_the_check_refuses_a_cluster_node_and_suggests_the_cluster_url(has_all_s
 
 def test_a_publisher_that_hits_a_cluster_node_gets_an_error_that_suggests_the_cluster_url():
     # It checks nothing first. Without slots, every key belongs to somebody else.
-    with redis_or_skip("--cluster-enabled", "yes") as node:
+    with RedisServer("--cluster-enabled", "yes") as node:
         store = store_from_url(node.url(), "the test")
         with pytest.raises(StoreError, match=r"is a Redis Cluster node\. Use redis\+cluster://"):
             store.reserve(KEY, ME, 60.0)
@@ -621,7 +622,7 @@ def test_expired_places_do_not_pile_up_behind_a_live_waiter(store, client):
 def test_a_server_that_may_evict_locks_is_reported_as_a_concern(
     redis_server, policy, maxmemory, is_said
 ):
-    with redis_or_skip("--maxmemory", maxmemory, "--maxmemory-policy", policy) as server:
+    with RedisServer("--maxmemory", maxmemory, "--maxmemory-policy", policy) as server:
         concerns = store_from_url(server.url(), "the test").concerns()
 
     assert [policy in line for line in concerns] == [True] * is_said

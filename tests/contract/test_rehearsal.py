@@ -10,7 +10,8 @@ from celery import Celery
 from celery_singleton_lock import SingletonTask, StoreError
 from celery_singleton_lock.app.locks import AppLocks
 from patience import patient
-from servers import LEAST_PRIVILEGES, redis_or_skip
+from redis_server import RedisServer
+from servers import LEAST_PRIVILEGES
 from store_commands import COMMANDS, PACKAGE
 
 #: Kind of key → the options of a task that needs it.
@@ -29,7 +30,7 @@ KINDS = {
 
 @pytest.fixture(scope="module")
 def server():
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 
@@ -84,7 +85,7 @@ def test_a_command_that_is_denied_is_named(server, command):
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_command_that_the_server_lacks_is_named(command):
-    with redis_or_skip("--rename-command", command, "") as server:
+    with RedisServer("--rename-command", command, "") as server:
         with pytest.raises(StoreError, match=rf"(?i)refused.*\b{command}\b"):
             check(server, "~*", "+@all")
 

@@ -12,7 +12,7 @@ from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest, Mark, Place
 from celery_singleton_lock.locking.stores.redis import ACQUIRE, HOLD, RELEASE, RENEW
 from fault_proxy import FaultProxy
-from servers import redis_or_skip
+from redis_server import RedisServer
 
 KEY = "singleton:{7}:1:report:42"
 ME = Claimant("me", "celery@here", 11)
@@ -57,7 +57,7 @@ VERBS = {
 @pytest.fixture(scope="module")
 def server():
     """A Redis that these tests may set as they like."""
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         for script in (ACQUIRE, RENEW, RELEASE, HOLD):
             server.client().script_load(script.source)  # the first reply is not to be NOSCRIPT
         yield server

@@ -21,7 +21,7 @@ from celery_singleton_lock.locking.stores.workflows import (
     step_name,
 )
 from patience import patient
-from servers import redis_or_skip
+from redis_server import RedisServer
 from waiting import LOCK_TTL, wait_until
 
 pytestmark = pytest.mark.quick
@@ -241,7 +241,7 @@ def test_a_workflow_continues_and_ends_when_redis_is_out_of_memory(
 def test_no_step_starts_unless_the_replica_has_confirmed_it(private_server, monkeypatch):
     client = private_server.client()
     with closing(store_from_url(f"{patient(private_server.url())}&confirm=1", "the test")) as store:
-        with redis_or_skip("--replicaof", "127.0.0.1", str(private_server.port)):
+        with RedisServer("--replicaof", "127.0.0.1", str(private_server.port)):
             client.set("a", 1)
             wait_until(lambda: client.wait(1, 1000), "the replica is there")
             flow = begin(store)

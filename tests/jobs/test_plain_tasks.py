@@ -12,7 +12,7 @@ from celery import Celery
 
 from celery_singleton_lock.worker.waiting.outage import TRY_EVERY
 from local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
-from servers import redis_or_skip
+from redis_server import RedisServer
 from tiers import IN_CI, QUICK, SLOW, row
 from waiting import DEADLINE, wait_until
 
@@ -48,7 +48,7 @@ class Site:
 @pytest.fixture
 def server():
     """The Redis that fails."""
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 

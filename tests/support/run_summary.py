@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import rabbitmq_server
-from redis_server import RedisServerNotFound, given_url, server_binary
+from redis_program import server_binary
+from redis_server import given_url
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
@@ -61,10 +62,7 @@ def _versions() -> list[str]:
 def _server() -> str:
     if given_url():
         return "the Redis of SINGLETON_REDIS_URL"
-    try:
-        reported = subprocess.run([server_binary(), "--version"], capture_output=True, text=True)
-    except RedisServerNotFound:
-        return "no Redis server"
+    reported = subprocess.run([server_binary(), "--version"], capture_output=True, text=True)
     return " ".join(reported.stdout.split()[:3])  # Redis server v=7.0.15
 
 

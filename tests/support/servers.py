@@ -1,4 +1,4 @@
-"""What tests need and may not find: a Redis, a RabbitMQ, a library."""
+"""What tests need and may not find: a RabbitMQ, an emulator of SQS, a library."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NoReturn
 
 import pytest
 
 from rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
-from redis_server import RedisServer, RedisServerNotFound
+from redis_server import RedisServer
 from sqs_server import SqsServer
 from waiting import wait_until
 
@@ -24,12 +26,11 @@ LEAST_PRIVILEGES = (
 )
 
 
-def redis_or_skip(*options: str) -> RedisServer:
-    """A private server, or :func:`missing`."""
-    try:
-        return RedisServer(*options)
-    except RedisServerNotFound as error:
-        missing(str(error))
+@contextmanager
+def socket_path() -> Iterator[Path]:
+    """A path for a Unix socket. On macOS, pytest's temporary folders are too deep for one."""
+    with TemporaryDirectory() as folder:
+        yield Path(folder, "socket")
 
 
 @contextmanager
@@ -39,7 +40,7 @@ def hidden_shards() -> Iterator[RedisServer]:
     It is a cluster of one node without HELLO, which would show its mode. So it has only protocol 2.
     """
     options = "--cluster-enabled", "yes", "--rename-command", "HELLO", ""
-    with redis_or_skip(*options) as server, server.client(protocol=2) as client:
+    with RedisServer(*options) as server, server.client(protocol=2) as client:
         client.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
         wait_until(lambda: client.cluster("INFO")["cluster_state"] == "ok", "it has all slots")
         yield server

@@ -31,7 +31,7 @@ from paced_runs import PACED
 from patience import patient
 from rabbitmq_troubles import troubled as troubled_server
 from redis_server import RedisServer, given_url
-from servers import missing, rabbitmq_or_skip, redis_or_skip
+from servers import missing, rabbitmq_or_skip
 from waiting import LOCK_TTL, wait_until
 from worker_fleet import Fleet
 
@@ -70,7 +70,7 @@ def given_or_own_redis() -> Iterator[Any]:
     if url := given_url():
         yield GivenRedis(url)
         return
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 
@@ -335,10 +335,10 @@ def open_fleet(
             if kind != "redis":
                 own = {"broker_url": request.getfixturevalue("rabbitmq").url, **own}
             elif "broker_url" not in own:  # kombu has one list of unacknowledged messages a server
-                servers["broker_server"] = stack.enter_context(redis_or_skip())
+                servers["broker_server"] = stack.enter_context(RedisServer())
                 own["broker_url"] = servers["broker_server"].url()
             if own_lock_server:
-                servers["lock_server"] = stack.enter_context(redis_or_skip())
+                servers["lock_server"] = stack.enter_context(RedisServer())
                 own = {"singleton_store_url": patient(servers["lock_server"].url()), **own}
             fleet = Fleet(launch, kind, {**settings, "include": (), **own}, **servers)
             stack.callback(close_app, fleet.app)
@@ -411,7 +411,7 @@ def label(new_label: Callable[[], str]) -> str:
 @pytest.fixture
 def broker_server() -> Iterator[RedisServer]:
     """A Redis for the one queue of a test that kills."""
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 

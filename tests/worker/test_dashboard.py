@@ -17,7 +17,7 @@ from celery_singleton_lock import locks
 from monitored import ALERTS, FOLDER, PANELS, RULES, SHIPPED, SHORTENED, VARIABLES, Monitored
 from patience import patient
 from prometheus_server import program_or_skip
-from servers import redis_or_skip
+from redis_server import RedisServer
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
@@ -31,7 +31,7 @@ ODD_NAME = "it's a+b (c|d) $HOME"
 @pytest.fixture
 def store():
     """A Redis for the locks of one test, which may kill it."""
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 

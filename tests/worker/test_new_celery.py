@@ -12,8 +12,7 @@ from pathlib import Path
 import celery
 import pytest
 
-from redis_server import END_WITH_PARENT
-from servers import redis_or_skip
+from redis_server import END_WITH_PARENT, RedisServer
 from tiers import SLOW
 from waiting import DEADLINE
 
@@ -50,7 +49,7 @@ def run_worker(tmp_path):
                 path.write_text(text, "utf-8")
         paths = filter(None, [str(copy.parent), os.environ.get("PYTHONPATH")])
         inherited = {name: text for name, text in os.environ.items() if "CELERY_" not in name}
-        with redis_or_skip() as server:
+        with RedisServer() as server:
             (tmp_path / "shop.py").write_text(APP.format(url=server.url()))
             done = subprocess.run(
                 [sys.executable, "-m", "celery", "-A", "shop", "worker", "-c1", "--without-mingle"],

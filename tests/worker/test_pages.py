@@ -9,14 +9,13 @@ import pytest
 from pages import NAMES, ROOT, blocks
 from reader import Reader
 from redis_server import RedisServer
-from servers import redis_or_skip
 
 WITH_BLOCKS = [name for name in NAMES if any(blocks(ROOT / name))]
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[RedisServer]:
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 

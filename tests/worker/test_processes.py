@@ -12,7 +12,7 @@ from celery import Celery
 
 from celery_singleton_lock import DuplicateTaskError, SingletonTask
 from patience import patient
-from servers import redis_or_skip
+from redis_server import RedisServer
 from tiers import SLOW
 from waiting import DEADLINE
 from wiretap import wiretap
@@ -161,7 +161,7 @@ def test_a_memory_store_is_accepted_by_the_threads_pool(start_worker, label):
 @pytest.fixture(scope="module")
 def locked_server():
     """A Redis that wants ``RIGHT_PASSWORD``."""
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         server.client().config_set("requirepass", RIGHT_PASSWORD)
         yield server
 

@@ -10,7 +10,7 @@ import pytest
 
 from pages import ROOT, Block, blocks
 from reader import Reader
-from servers import redis_or_skip
+from redis_server import RedisServer
 
 of_a_release = pytest.mark.nightly(part="releases")
 
@@ -53,7 +53,7 @@ class Caller(Reader):
 
 @pytest.fixture
 def caller(tmp_path):
-    with redis_or_skip() as server, Caller(tmp_path, server) as caller:
+    with RedisServer() as server, Caller(tmp_path, server) as caller:
         yield caller
 
 

@@ -15,7 +15,7 @@ from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.messages.requeueing import RequeueError
 from messages import OPTIONS, Hands, parts
 from queue_kinds import route_of
-from servers import redis_or_skip
+from redis_server import RedisServer
 from tiers import SLOW
 from timeline import overlaps
 from worker_app import open_gate
@@ -25,7 +25,7 @@ KINDS = ["classic", "quorum", "redis"]
 
 @pytest.fixture(scope="module")
 def redis_broker():
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 

@@ -22,6 +22,7 @@ from celery_singleton_lock.publishing.reservations import reserved_key
 from fault_proxy import FaultProxy
 from held_messages import held_queue, pass_on
 from patience import patient
+from redis_server import RedisServer
 from scope_tasks import (
     REFUSE_ONCE,
     bound_to,
@@ -37,7 +38,6 @@ from scope_tasks import (
     retry_one_ahead,
     return_at_once,
 )
-from servers import redis_or_skip
 from tiers import QUICK, SLOW
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
@@ -70,7 +70,7 @@ def publish(worker, label):
 
 @pytest.fixture
 def broker_proxy():
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         proxy = FaultProxy(server.port)
         yield proxy
         proxy.stop()
@@ -440,7 +440,7 @@ def test_a_reservation_made_by_an_older_release_is_released_when_the_run_starts(
 @pytest.fixture(scope="module")
 def tapped(launch):
     """A worker, the Redis that has only its locks, and the address of that."""
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         url = patient(server.url())  # a late answer would be asked for again
         worker = launch(pool="solo", concurrency=1, singleton_store_url=url)
         worker.ready()

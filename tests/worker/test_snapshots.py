@@ -6,8 +6,8 @@ import pytest
 
 from held_messages import held_queue, pass_on
 from patience import patient
+from redis_server import RedisServer
 from scope_tasks import bound_to, hold_once_in_line, return_at_once
-from servers import redis_or_skip
 from tiers import SLOW
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
@@ -16,7 +16,7 @@ from worker_app import open_gate
 @pytest.fixture(scope="module")
 def server():
     """The Redis with the locks, which these tests restart."""
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 

@@ -14,7 +14,7 @@ from prometheus_client.multiprocess import MultiProcessCollector
 
 from celery_singleton_lock import lock
 from local_nodes import LocalWorker, close_app
-from servers import redis_or_skip
+from redis_server import RedisServer
 from tiers import IN_CI, SLOW, row
 from waiting import DEADLINE, LOCK_TTL, wait_until
 
@@ -68,7 +68,7 @@ def clock_ahead():
 )
 def shop(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("shop")
-    with redis_or_skip() as server, ExitStack() as stack:
+    with RedisServer() as server, ExitStack() as stack:
         settings = {
             "broker_url": server.url(),
             "result_backend": server.url(),

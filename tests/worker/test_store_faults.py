@@ -16,8 +16,8 @@ import redis
 import worker_app
 from celery_singleton_lock.messages.headers import RESERVED
 from fault_proxy import FaultProxy
+from redis_server import RedisServer
 from scope_tasks import hold_once
-from servers import redis_or_skip
 from tiers import SLOW
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
@@ -129,7 +129,7 @@ class Site:
 @pytest.fixture(scope="module")
 def own_server():
     """A Redis that these tests may set as they like."""
-    with redis_or_skip() as server:
+    with RedisServer() as server:
         yield server
 
 

@@ -12,7 +12,7 @@ from celery.states import READY_STATES
 from local_nodes import LocalWorker, LocalWorkerNode, close_app
 from patience import patient
 from periodic import INTERVAL, RECIPE, RETRY_DELAY, Body, Site, Tick
-from servers import redis_or_skip
+from redis_server import RedisServer
 from waiting import wait_until
 
 #: Seconds between two ticks.
@@ -38,8 +38,8 @@ class RealSite(Site):
         self._new_folder = new_folder
         self._nodes = nodes
         self._beats = []
-        broker = stack.enter_context(redis_or_skip())
-        self._store = stack.enter_context(redis_or_skip())
+        broker = stack.enter_context(RedisServer())
+        self._store = stack.enter_context(RedisServer())
         self._database = stack.enter_context(broker.client())
         self._settings = {
             "broker_url": broker.url(),

@@ -25,8 +25,7 @@ from celery_singleton_lock import locks
 from pages import ROOT
 from patience import patient
 from ports import ReservedPort
-from redis_server import END_WITH_PARENT
-from servers import redis_or_skip
+from redis_server import END_WITH_PARENT, RedisServer
 from waiting import DEADLINE, LOCK_TTL, wait_until
 
 LOCKS = "/admin/singleton_locks/lock/"
@@ -100,8 +99,8 @@ class Site:
 
     def __init__(self, folder: Path, stack: ExitStack, has_real_timeouts: bool = False) -> None:
         self._folder, self._stack = folder, stack
-        self.broker = stack.enter_context(redis_or_skip())
-        self.lock_redis = stack.enter_context(redis_or_skip())
+        self.broker = stack.enter_context(RedisServer())
+        self.lock_redis = stack.enter_context(RedisServer())
         url = self.lock_redis.url()
         paths = [ROOT / "tests" / "support" / "apps", os.environ.get("PYTHONPATH")]
         self._environment = {

@@ -34,9 +34,9 @@ from fleets import ClusterFleet, SentinelFleet
 from patience import patient
 from rabbitmq_server import RabbitmqServer
 from random_canvases import RandomCanvas
+from redis_server import RedisServer
 from released import Release
 from safe_kills import RabbitmqQueue, RedisQueue, children_of, is_alive, main_of
-from servers import redis_or_skip
 from waiting import DEADLINE, SHORT_TTL, wait_until
 from worker_app import open_gate
 from worker_fleet import Fleet
@@ -53,8 +53,8 @@ SETTINGS = {
 }
 #: Where the locks are → what starts the servers, and what the workers make of their address.
 STORES: dict[str, tuple[Callable[[], Any], Callable[[str], str]]] = {
-    "server": (redis_or_skip, patient),
-    "server with default timeouts": (redis_or_skip, str),
+    "server": (RedisServer, patient),
+    "server with default timeouts": (RedisServer, str),
     "sentinel": (SentinelFleet, str),
     "sentinel with confirm=all": (SentinelFleet, "{}?confirm=all".format),
     "cluster": (lambda: ClusterFleet(replicas=2), str),

@@ -35,7 +35,7 @@ from worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
 
 #: Pools for which Celery changes modules before it imports them.
 PATCHING = frozenset({"gevent", "eventlet"})
-#: With ``SINGLETON_SPAWN=1``, all workers get these settings.
+#: On macOS, and with ``SINGLETON_SPAWN=1``, all workers get these settings.
 SPAWNING = {"worker_pool_start_method": "spawn", "worker_proc_alive_timeout": DEADLINE}
 #: The workers of a test, whose logs are shown if it fails.
 WORKERS = pytest.StashKey[list[CeleryTestWorker]]()
@@ -129,7 +129,7 @@ class LocalWorker(LocalProcess, CeleryWorkerContainer):
         self._concurrency = concurrency
         self._logged_before = 0
         self.celeryconfig = {"task_default_queue": f"{name}-{self.id[:12]}", **settings}
-        if os.environ.get("SINGLETON_SPAWN"):
+        if sys.platform == "darwin" or os.environ.get("SINGLETON_SPAWN"):
             self.celeryconfig.update(SPAWNING)
         self.start()
 

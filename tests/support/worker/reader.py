@@ -21,7 +21,8 @@ from click import Context, Group
 from packaging.requirements import Requirement
 
 from pages import ROOT, Block, blocks
-from redis_server import RedisServer, server_binary
+from redis_program import server_binary
+from redis_server import RedisServer
 from servers import missing
 from waiting import DEADLINE, wait_until
 from warm_python import Program, end

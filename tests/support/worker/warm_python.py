@@ -120,7 +120,7 @@ class Program(ForkServerProcess):
 def end(program: Program | subprocess.Popen[Any]) -> None:
     """Kill it with its children. Does nothing the second time."""
     if program.returncode is None:  # later, its id may be another's
-        with suppress(ProcessLookupError):
+        with suppress(ProcessLookupError, PermissionError):  # macOS, if all in it have exited
             ask_to_save(program.pid)
             os.killpg(program.pid, signal.SIGKILL)
         program.kill()  # it may lead no group yet
