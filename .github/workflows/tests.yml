@@ -10,7 +10,20 @@ jobs:
     runs-on: ubuntu-24.04
     # .ci/run takes its servers from Debian. The tests kill workers, whose children need an init.
     container: { image: "python:3.11-bookworm", options: --init }
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - run: .ci/run
+  first-run:
+    name: the README's two commands on ${{ matrix.system }}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        # These have pipx and a C compiler, but no Redis.
+        system: [macos-15, ubuntu-24.04-arm]
+    steps:
+      - uses: actions/checkout@v4
+      - run: pipx run tox run -e demo
+      - run: pipx run tox run
