@@ -29,22 +29,7 @@ from redis_server import RedisServer
 from servers import sqs_or_skip
 from sqs_server import SqsServer
 
-pytest_plugins = ["garbage_collection", "leaks", "run_summary"]
-
-#: The parts of the nightly tier that are chosen by a mark. tests/README.md describes them.
-NIGHTLY_PARTS = (
-    "accidents",
-    "order",
-    "failovers",
-    "releases",
-    "hosted",
-    "sqs",
-    "browser",
-    "tenants",
-    "schedulers",
-    "model",
-    "slow",
-)
+pytest_plugins = ["garbage_collection", "leaks", "run_summary", "tier_selection"]
 
 #: What there is more of in the long forms: how much as a rule, and how much there.
 COUNTS = {
@@ -73,7 +58,8 @@ OPEN_FILES = 4096
 MARKERS = [
     "quick: the first tier, which `tox run` runs; a test without a tier's mark is in the second",
     "nightly(part): the third tier; it wins over quick",
-    "unit: is in tests/unit, and therefore quick",
+    "unit: is in tests/unit, and therefore quick unless it is lengthy",
+    "lengthy: a unit test that takes seconds, and so is in the second tier",
     "contract: is in tests/contract; each supported Redis and Valkey runs it",
     "by_version: its outcome depends on the Python, Celery or redis-py; each supported one runs it",
     "promised(when, where): holds a cell of the table in docs/operations/redis.md",
@@ -247,21 +233,6 @@ def _allow_more_open_files() -> None:
     wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(OPEN_FILES, hard)
     if 0 < soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
-
-@pytest.hookimpl(tryfirst=True)  # before pytest selects by marker
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        if "sqs" in item.fixturenames:
-            item.add_marker(pytest.mark.nightly(part="sqs"))
-        if item.nodeid.startswith("tests/unit/"):
-            item.add_marker("unit")
-            item.add_marker("quick")
-        elif item.nodeid.startswith("tests/contract/"):
-            item.add_marker("contract")
-        for mark in item.iter_markers("nightly"):
-            if mark.kwargs.get("part") not in NIGHTLY_PARTS:  # or no job would ever run it
-                raise pytest.UsageError(f"{item.nodeid}: nightly needs part= of {NIGHTLY_PARTS}")
 
 
 @pytest.fixture(scope="session", autouse=True)

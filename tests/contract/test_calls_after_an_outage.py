@@ -12,8 +12,6 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.messages.headers import HEADER
 from scope_fleet import dies, dies_once_it_is_stored
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def office(box_office):

@@ -19,8 +19,6 @@ from celery_singleton_lock.app.shared_memory import SharedMemory
 from celery_singleton_lock.locking.keys import bucket_keys, bucket_of
 from waiting import DEADLINE, LOCK_TTL, wait_until
 
-pytestmark = pytest.mark.quick
-
 
 def wait_for_probes():
     wait_until(

@@ -12,8 +12,6 @@ from celery_singleton_lock.app.this_worker import THIS_WORKER
 from scope_fleet import dies
 from stopped_stores import show_everywhere
 
-pytestmark = pytest.mark.quick
-
 HOUR = 3600
 
 

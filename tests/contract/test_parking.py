@@ -24,7 +24,7 @@ from celery_singleton_lock.worker.waiting.runs import State
 from parked_fleet import KEY, Fleet, Run, without_threads
 from parking_machine import ParkingMachine
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures(without_threads.__name__)]
+pytestmark = pytest.mark.usefixtures(without_threads.__name__)
 
 
 @pytest.fixture

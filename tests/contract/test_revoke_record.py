@@ -16,8 +16,6 @@ from celery_singleton_lock.worker import revoke_record
 from celery_singleton_lock.worker.revoke_record import REMEMBERED_FOR, RevokeRecord
 from patience import patient
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def stopped(new_stopped_store):

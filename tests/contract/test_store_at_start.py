@@ -9,8 +9,6 @@ from celery_singleton_lock import StoreError
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.worker.store_check import is_outage
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize(
     ("url", "command", "is_waited_out"),

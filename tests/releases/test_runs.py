@@ -26,8 +26,6 @@ from celery_singleton_lock.messages import delivery, headers
 from left_by_runs import WAITING
 from steady import at
 
-pytestmark = pytest.mark.quick
-
 RATES = ((10, 1.0), (1, 3600.0))
 WORKER = "celery@here"
 PACKAGE = Path(celery_singleton_lock.__file__).parents[1]
@@ -116,6 +114,7 @@ def test_the_current_tree_writes_the_recorded_data_and_the_release_reads_its_mes
     check_meaning(left, earlier, *(released.module(release, name) for name in names), steps)
 
 
+@pytest.mark.quick
 def test_the_current_tree_reads_the_recorded_messages(earlier):
     check_meaning(records.read(earlier, "by_runs"), earlier, headers, delivery, workflow_header)
 

@@ -30,6 +30,15 @@ def pytest_configure(config: pytest.Config) -> None:
         gc.set_threshold(young, middle, NEVER)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    gc.disable()  # importing the tests makes many objects, but little garbage
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 def pytest_collection_finish() -> None:
     gc.freeze()  # modules and test items stay to the end, so no collection need look at them
 

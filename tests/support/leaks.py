@@ -8,6 +8,9 @@ A thread belongs to a shared fixture, and may stay, if that fixture or one of it
 An app has no way to end the package's own threads: they start on demand, and then idle for ten
 seconds or until the process ends. So the plug-in ends them, and with them the renewal of any lock
 that the test has left. If a later test uses the same app, they start again.
+
+It also drops the messages that a test has left in a ``memory://`` broker. All of those in a process
+are one, so a later test's worker would receive them.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from typing import Any
 from weakref import WeakSet
 
 import pytest
+from kombu.transport import memory
 
 #: Seconds in which a thread has to end after its test. It is long for the sake of busy machines.
 ENDS_WITHIN = 30.0
@@ -70,6 +74,9 @@ def pytest_runtest_teardown() -> Generator[None, None, None]:
             pytest.fail(f"These threads have outlived the test: {', '.join(names)}", pytrace=False)
     finally:
         _of_this_test.clear()
+        for queue in list(memory.Channel.queues.values()):
+            with queue.mutex:
+                queue.queue.clear()
 
 
 def _still_running() -> list[str]:

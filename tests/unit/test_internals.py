@@ -81,6 +81,7 @@ def mocked_google():
     del resolve_name("kombu.transport").gcpubsub
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("when", "row", "name"), ROWS)
 def test_each_name_is_installed_and_the_check_names_it_once_it_is_deleted(request, when, row, name):
     library = import_module(row.owner.partition(".")[0])

@@ -407,6 +407,7 @@ def modules():
     return {path: [n for n in ast.walk(tree) if isinstance(n, kinds)] for path, tree in trees}
 
 
+@pytest.mark.lengthy
 def test_these_tests_list_every_threading_primitive_in_the_package(modules):
     mutexes, others = set(), set()
     for path, nodes in modules.items():

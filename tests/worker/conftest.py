@@ -149,7 +149,7 @@ def current_app() -> None:
 
 
 @pytest.fixture(scope="session")
-def launch(
+def launch_for_session(
     app: Celery,
     settings: dict[str, Any],
     tmp_path_factory: pytest.TempPathFactory,
@@ -182,6 +182,21 @@ def launch(
         worker.teardown()
 
 
+@pytest.fixture(scope="module")
+def launch(
+    launch_for_session: Callable[..., CeleryTestWorker],
+) -> Iterator[Callable[..., CeleryTestWorker]]:
+    """The same for workers that the tests of one module share, and that end with it."""
+    with ExitStack() as stack:
+
+        def launch(*args: Any, **kwargs: Any) -> CeleryTestWorker:
+            worker = launch_for_session(*args, **kwargs)
+            stack.callback(worker.teardown)
+            return worker
+
+        yield launch
+
+
 @pytest.fixture(scope="session")
 def shared_workers() -> dict[tuple[str, int], CeleryTestWorker]:
     return {}
@@ -190,7 +205,7 @@ def shared_workers() -> dict[tuple[str, int], CeleryTestWorker]:
 @pytest.fixture
 def shared_worker(
     request: pytest.FixtureRequest,
-    launch: Callable[..., CeleryTestWorker],
+    launch_for_session: Callable[..., CeleryTestWorker],
     shared_workers: dict[tuple[str, int], CeleryTestWorker],
 ) -> Callable[..., CeleryTestWorker]:
     """Workers that whole sessions share: for tests that kill none and change no setting."""
@@ -198,7 +213,7 @@ def shared_worker(
     def shared_worker(pool: str, number: int = 1) -> CeleryTestWorker:
         if (pool, number) not in shared_workers:
             name = f"{pool}-{number}"
-            shared_workers[pool, number] = launch(name, pool, SLOTS.get(pool, 8))
+            shared_workers[pool, number] = launch_for_session(name, pool, SLOTS.get(pool, 8))
         worker = shared_workers[pool, number]
         request.node.stash.setdefault(WORKERS, []).append(worker)
         assert worker.ready(), "a shared worker must not be killed"
@@ -322,7 +337,7 @@ def open_fleet(
     request: pytest.FixtureRequest,
     settings: dict[str, Any],
     app: Celery,
-    launch: Callable[..., CeleryTestWorker],
+    launch_for_session: Callable[..., CeleryTestWorker],
 ) -> Callable[..., AbstractContextManager[Fleet]]:
     """A block with a fleet, for a fixture that shares its workers among tests."""
 
@@ -340,7 +355,7 @@ def open_fleet(
             if own_lock_server:
                 servers["lock_server"] = stack.enter_context(RedisServer())
                 own = {"singleton_store_url": patient(servers["lock_server"].url()), **own}
-            fleet = Fleet(launch, kind, {**settings, "include": (), **own}, **servers)
+            fleet = Fleet(launch_for_session, kind, {**settings, "include": (), **own}, **servers)
             stack.callback(close_app, fleet.app)
             stack.callback(fleet.teardown)
             yield fleet

@@ -203,7 +203,7 @@ def test_another_worker_finds_a_backlog_and_takes_its_share(fleet, label, histor
     assert pids.count(second.container.process.pid) / len(pids) >= 0.8 * 4 / 6
 
 
-@on(redis=QUICK, direct=IN_CI)
+@on(redis=IN_CI, direct=IN_CI)
 def test_a_revoked_call_does_not_run_after_all_workers_have_restarted(fleet, label):
     (first,) = fleet.start()
     with held(label):

@@ -24,7 +24,7 @@ from fault_proxy import FaultProxy
 from long_lines import most_passed
 from operator_commands import run_command
 from released import LAST_OF_0_1, unpack
-from tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
+from tiers import IN_CI, ORDER, SLOW, for_each, row
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
@@ -236,7 +236,7 @@ def test_a_reservation_of_a_call_in_a_backlog_is_freed(fleet, tasks, run, histor
 @pytest.mark.parametrize(
     ("fleet", "sent"),
     [
-        row(QUICK, "redis", SOME),
+        row(IN_CI, "redis", SOME),
         row(IN_CI, "direct", SOME),
         *(row(SLOW, kind, MANY) for kind in ("redis", "direct", "quorum")),
     ],
@@ -309,7 +309,6 @@ def take_all(fleet):
         return [get(fleet.queue, no_ack=True).headers["id"] for _ in range(fleet.queued())]
 
 
-@QUICK
 def test_requeue_keeps_the_order_and_prints_its_progress(fleet, run, label, monkeypatch):
     waiting = [result.id for result in only_backlog(fleet, label)]
     monkeypatch.setattr(discarding, "PROGRESS_EVERY", 0)

@@ -6,7 +6,6 @@ import logging
 
 import pytest
 from celery import Celery
-from celery.contrib.testing.worker import start_worker
 
 from celery_singleton_lock import LeaseLostError, LockHeldError, SingletonTask
 from celery_singleton_lock.testing import (
@@ -19,6 +18,7 @@ from celery_singleton_lock.testing import (
     settings,
     store_away,
 )
+from embedded_worker import embedded_worker
 from waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.quick
@@ -47,11 +47,7 @@ def app():
     app.task(name="pay", **options)(pay)
     app.task(name="wait", on_conflict="wait", **options)(wait)
     app.task(name="lose", **options)(lose_lock)
-    root = logging.getLogger()
-    level = root.level
-    how = {"pool": "threads", "concurrency": 2, "shutdown_timeout": DEADLINE}
-    with start_worker(app, perform_ping_check=False, **how):
-        root.setLevel(level)  # other tests want to see warnings
+    with embedded_worker(app, concurrency=2):
         yield app
 
 

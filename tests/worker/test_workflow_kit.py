@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from queue import SimpleQueue
 from threading import Event
 
 import pytest
 from celery import Celery, group
-from celery.contrib.testing.worker import start_worker
 
 from celery_singleton_lock import LeaseLostError, SingletonTask
 from celery_singleton_lock.testing import (
@@ -19,6 +17,7 @@ from celery_singleton_lock.testing import (
     lose,
     store_away,
 )
+from embedded_worker import embedded_worker
 from hearing import hearing
 from waiting import DEADLINE, wait_until
 
@@ -79,11 +78,8 @@ def shop_and_worker(request):
     app.conf.update(singleton_store_url="memory://", task_default_queue=f"kit {request.param}")
     app.conf.broker_transport_options = {"polling_interval": 0.01}
     app.conf.broker_connection_retry_on_startup = True  # or Celery 5.4 warns
-    shop, root = request.param == "before the worker" and Shop(app), logging.getLogger()
-    level, handlers = root.level, root.handlers[:]
-    with start_worker(app, pool="threads", concurrency=3, perform_ping_check=False) as worker:
-        root.setLevel(level)  # other tests want to see warnings
-        root.handlers[:] = handlers  # the worker's would print each error that a test expects
+    shop = request.param == "before the worker" and Shop(app)
+    with embedded_worker(app, concurrency=3) as worker:
         if not shop:
             shop = Shop(app)
             worker.reload()

@@ -181,6 +181,7 @@ ways = st.tuples(
 ).map(lambda parts: [*parts[0], *parts[1]])
 
 
+@pytest.mark.lengthy
 @settings(
     suppress_health_check=[HealthCheck.function_scoped_fixture],
     max_examples=settings().max_examples // 2,

@@ -138,6 +138,7 @@ def test_an_abort_during_disarm_still_restores_the_signal_handler(soft_time_limi
     assert signal.getsignal(signal.SIGUSR1) is soft_time_limit
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize(("moment", "outcome"), [("", "stopped"), ("over", "undisturbed")])
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
 def test_a_body_in_a_greenlet_is_stopped_where_it_waits_unless_it_has_finished(

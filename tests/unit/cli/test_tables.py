@@ -84,6 +84,7 @@ OWN_COLUMNS = {"plain": "TTL", "seats": "SEATS", "rate": "RATE", "workflow": "ST
 MIXES = [mix for size in (1, 2, 3, 4) for mix in itertools.combinations(KINDS, size)]
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("is_long", [False, True], ids=["short", "long and in trouble"])
 @pytest.mark.parametrize("words", [("list",), ("list", "--args")], ids=["list", "with arguments"])
 @pytest.mark.parametrize("kinds", MIXES, ids="+".join)

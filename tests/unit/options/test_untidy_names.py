@@ -21,6 +21,7 @@ def new_app(**settings):
     return Celery("shop", broker="memory://", set_as_current=False, changes=settings)
 
 
+@pytest.mark.lengthy
 @pytest.mark.parametrize("text", [*WITH_WORDS, *WITH_MARKS, *TIDY])
 @pytest.mark.parametrize(
     "name",

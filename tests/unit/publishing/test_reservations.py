@@ -688,6 +688,7 @@ def test_where_locks_are_switched_off_nothing_is_reserved(app, store, sent):
 # Django ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.lengthy
 def test_delay_on_commit_reserves_at_commit(app, store, sent, monkeypatch):
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", django_settings.__name__)
     django.setup()

@@ -233,6 +233,7 @@ SCENARIOS = [
     (workers_share_a_backlog_by_their_slots, "rabbitmq"),
     (a_hot_lock_is_fetched_and_reported_in_batches, "redis"),
 ]
+pytestmark = pytest.mark.lengthy
 NIGHTLY = pytest.mark.nightly(part="model")
 each_seed = pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(n, marks=NIGHTLY) for n in range(2, 30))]
