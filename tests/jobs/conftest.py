@@ -18,12 +18,11 @@ from stopped_stores import new_stopped_store  # noqa: F401
 from waiting import LOCK_TTL
 
 
-def shop_of(guide):
-    """The tutorial's ``shop.py``, with all that this guide adds to it."""
-    tutorial = blocks(ROOT / "docs" / "tutorial" / "first-lock.md")
-    app = next(block for block in tutorial if block.name == "shop.py")
-    added = (block for block in blocks(ROOT / "docs" / "how-to" / guide) if block.name == "shop.py")
-    return "\n".join(block.text for block in (app, *added))
+def shop_of(page):
+    """The ``shop.py`` of a page. A guide only adds to that of the tutorial."""
+    own = [block for block in blocks(page) if block.name == "shop.py"]
+    app = shop_of(ROOT / "docs" / "tutorial" / "first-lock.md") if own[0].is_addition else ""
+    return "\n".join([app, *(block.text for block in own)])
 
 
 @pytest.fixture
@@ -44,7 +43,7 @@ def broker_url(broker, private_server):
 
 @pytest.fixture
 def open_shop(request, broker_url, private_server, tmp_path_factory, monkeypatch):
-    """Starts two workers with a guide's tasks and the user's own code, and returns that module."""
+    """Starts two workers with a page's tasks and the user's own code, and returns that module."""
     settings = {
         "broker_url": broker_url,
         "result_backend": private_server.url(1),
@@ -58,8 +57,8 @@ def open_shop(request, broker_url, private_server, tmp_path_factory, monkeypatch
     monkeypatch.setattr(_state._tls, "current_app", None)
     monkeypatch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))
 
-    def open_shop(guide, own_code):
-        text = f"{shop_of(guide)}\napp.conf.update({settings!r})\n{own_code}"
+    def open_shop(page, own_code):
+        text = f"{shop_of(page)}\napp.conf.update({settings!r})\n{own_code}"
         shop = ModuleType("shop")
         exec(text, vars(shop))
         stack.callback(close_app, shop.app)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import ast
+
 import pytest
 
+from pages import ROOT, blocks
 from tiers import IN_CI, SLOW, row
 from waiting import DEADLINE, wait_until
 
-GUIDE = "orders-and-webhooks.md"
+GUIDE = ROOT / "docs" / "how-to" / "orders-and-webhooks.md"
 EVENTS = "concert", "opera", "festival"
 
 #: It has no unique row, and reads and writes the stock in two steps. So only the lock protects it.
@@ -29,7 +32,7 @@ def begin(name):
         raise ConnectionError
 
 
-def sell(event, buyer, order_id):
+def issue_ticket(event, buyer, order_id):
     begin(buyer)
     left = int(database.hget("stock", event))
     if not left:
@@ -43,6 +46,17 @@ def book_payment(event_id):
     begin(event_id)
     database.rpush("payments", event_id)
 """
+
+
+def recipe_in(page):
+    """The decorator and the parameters of a page's ``buy_ticket``."""
+    (text,) = (block.text for block in blocks(page) if "def buy_ticket(" in block.text)
+    (task,) = (node for node in ast.parse(text).body if getattr(node, "name", "") == "buy_ticket")
+    return [ast.unparse(node) for node in (*task.decorator_list, task.args)]
+
+
+def test_the_readme_has_the_recipe_of_the_guide():
+    assert recipe_in(ROOT / "README.md") == recipe_in(GUIDE)
 
 
 @pytest.mark.parametrize(
