@@ -26,7 +26,8 @@ from .report import Section, Spread, Table, markdown, ratios, spread
 from .sites import ROOT, Run, Site, on_rabbitmq, on_redis
 
 #: The last release without backlogs, and how many calls its worker can park with room to spare.
-EARLIER, EARLIER_PARKS = "fd2ca13", 9990
+EARLIER, EARLIER_PARKS = "0.1.0", 9990
+EARLIER_COMMIT = "fd2ca13"
 BROKERS = ("redis", "classic", "quorum")
 #: The lengths of line in the scene "flood", unless others are asked for.
 FLOODS, ONLY_ON_REDIS = (2000, 100_000), 1_000_000
@@ -296,7 +297,7 @@ def main() -> None:
     columns = []
     with tempfile.TemporaryDirectory(prefix="backlog-") as folder:
         earlier = Path(folder).resolve()
-        (wheel,) = (ROOT / "tests" / "releases" / EARLIER).glob("*.whl")
+        (wheel,) = (ROOT / "tests" / "releases" / EARLIER_COMMIT).glob("*.whl")
         with zipfile.ZipFile(wheel) as archive:
             archive.extractall(earlier)
         for broker, new_site in _brokers(arguments.broker or BROKERS, absent):

@@ -50,7 +50,8 @@ CLIENTS = 50
 #: How many things of a kind are stored to weigh one.
 WEIGHED = 5000
 #: The release that a run without a limit or a rate is compared with, and the row of its store.
-EARLIER = "fd2ca13"
+EARLIER = "0.1.0"
+EARLIER_COMMIT = "fd2ca13"
 OF_EARLIER = f"the same with {EARLIER}"
 
 
@@ -216,7 +217,7 @@ def _ratios(turns: Sequence[Sequence[float]], others: Sequence[Sequence[float]])
 
 def _earlier_store(url: str) -> LockStore:
     """The store from the wheel of the earlier release, imported under another name."""
-    (wheel,) = (Path(__file__).parents[1] / "tests" / "releases" / EARLIER).glob("*.whl")
+    (wheel,) = (Path(__file__).parents[1] / "tests" / "releases" / EARLIER_COMMIT).glob("*.whl")
     package = sys.modules["earlier"] = ModuleType("earlier")
     package.__path__ = [str(wheel / "celery_singleton_lock")]
     return import_module("earlier.locking.stores").store_from_url(url, "benchmark")

@@ -27,6 +27,7 @@ PROSE = [
     *_names(
         "ARCHITECTURE.md",
         "CONTRIBUTING.md",
+        "SECURITY.md",
         "tests/README.md",
         "examples/**/README.md",
         "tests/support/tables/*.md",

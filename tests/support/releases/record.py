@@ -106,7 +106,4 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="Record a commit as a release.")
     parser.add_argument("commit", help="a hash, a tag or a branch")
     new = record(parser.parse_args().commit)
-    print(
-        f"Recorded {new.version} in {new.recorded}. Commit that folder, give the release its "
-        "heading in CHANGELOG.md, and raise __version__."
-    )
+    print(f"Recorded {new.version} in {new.recorded}. Commit that folder, and raise __version__.")
