@@ -185,7 +185,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.task }} has not run for {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.task }} has not run for at least {{ $value | humanizeDuration }}"
           description: |
             Beat or the workers may be down, or the task may still be paused, reserved or locked.
             To look at its locks, run:
