@@ -17,8 +17,6 @@ from celery_singleton_lock.locking.stores.base import Claimant
 from celery_singleton_lock.testing import held
 from scope_fleet import dies
 
-pytestmark = pytest.mark.quick
-
 TOTAL, QUEUED = "one_in_total", "one_queued_one_running"
 
 

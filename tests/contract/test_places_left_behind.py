@@ -14,7 +14,6 @@ from cli_of_one_app import HERE, THERE, app, singleton_says, take
 
 __all__ = ["app", "singleton_says", "store", "take"]
 
-pytestmark = pytest.mark.quick
 
 SILENT = "That worker is not responding. If it has crashed, the broker will redeliver the task"
 GONE = "That worker responds, but no longer has this task"

@@ -10,8 +10,6 @@ from one_worker import RUNS, OneWorker
 
 __all__ = ["clock", "store", "store_and_clock"]
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("limit", [1, 2])
 @pytest.mark.parametrize("redelivered", [False, True])

@@ -12,7 +12,6 @@ from cli_of_one_app import THERE, app, singleton_says, take
 
 __all__ = ["app", "singleton_says", "store", "take"]
 
-pytestmark = pytest.mark.quick
 
 UNACKNOWLEDGED = [Message("a", "buy", "celery", due_in=3600.0)]
 

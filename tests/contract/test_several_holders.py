@@ -16,8 +16,6 @@ from cli_of_one_app import HERE, THERE, app, singleton_says, take
 
 __all__ = ["app", "singleton_says", "store", "take"]
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def key(app):

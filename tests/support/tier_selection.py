@@ -8,6 +8,7 @@ from pathlib import Path
 from zlib import crc32
 
 import pytest
+from hypothesis import is_hypothesis_test
 
 TESTS = Path(__file__).parents[1]
 #: How tox.ini selects the first tier.
@@ -70,11 +71,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.nightly(part="sqs"))
         if item.nodeid.startswith("tests/unit/"):
             item.add_marker("unit")
-            if not item.get_closest_marker("lengthy"):
+            if not _is_lengthy(item):
                 item.add_marker("quick")
         elif item.nodeid.startswith("tests/contract/"):
             item.add_marker("contract")
         _check_that_some_job_runs(item)
+
+
+def _is_lengthy(item: pytest.Function) -> bool:
+    """In a fresh clone, Hypothesis takes seconds to start in each process."""
+    return bool(item.get_closest_marker("lengthy")) or is_hypothesis_test(item.obj)
 
 
 def _check_that_some_job_runs(item: pytest.Item) -> None:

@@ -19,6 +19,8 @@ from celery_singleton_lock.cli.queues import Queues
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.worker.startup_warnings import warnings_on_tasks
 
+pytestmark = pytest.mark.lengthy
+
 ID = "7f9c5b6d-1f2e-4c3d-8b4a-5e6f7a8b9c0d"
 DIGEST = "a5cfe8b4"
 

@@ -106,7 +106,6 @@ values = st.recursive(
 )
 
 
-@pytest.mark.lengthy
 @given(values)
 @example([1, True, 1.0, -0.0, float("nan"), None])
 @example([1, Decimal(1), datetime(2026, 1, 1)])
