@@ -36,7 +36,8 @@ class ReservedPort:
     """A free port, with the one for the bus of a cluster node, until :meth:`release`.
 
     On Linux, the kernel gives both to nobody but a server that names them, also while that server
-    is down. Elsewhere, another server could take them before it starts.
+    is down. Elsewhere, that would keep the server out too. So the UDP port of that number is held
+    instead, which at least keeps out the other processes that use this class.
 
     Attributes:
         number: The port.
@@ -52,10 +53,13 @@ class ReservedPort:
                 try:
                     for port in (self.number, self.number + TO_BUS):
                         _bind(both.enter_context(socket.socket()), port)
+                    if sys.platform != "linux":
+                        both.close()
+                        marker = both.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+                        marker.bind(("127.0.0.1", self.number))
                 except OSError:  # somebody has one of them
                     continue
-                if sys.platform == "linux":
-                    self._sockets = both.pop_all()
+                self._sockets = both.pop_all()
                 _USED.append(self.number)
                 return
 

@@ -1,6 +1,6 @@
 """The README's two commands on a machine without Redis, and on Windows.
 
-pip and make are stand-ins here. The job "first-run" of the workflow uses the real ones.
+pip and make are stand-ins here, because the real ones need a network and minutes.
 """
 
 from __future__ import annotations
