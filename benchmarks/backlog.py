@@ -26,7 +26,7 @@ from .report import Section, Spread, Table, markdown, ratios, spread
 from .sites import ROOT, Run, Site, on_rabbitmq, on_redis
 
 #: The last release without backlogs, and how many calls its worker can park with room to spare.
-EARLIER, EARLIER_PARKS = "0.1.0", 9990
+EARLIER, EARLIER_PARKS = "version 0.1.0", 9990
 EARLIER_COMMIT = "fd2ca13"
 BROKERS = ("redis", "classic", "quorum")
 #: The lengths of line in the scene "flood", unless others are asked for.

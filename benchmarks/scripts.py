@@ -50,7 +50,7 @@ CLIENTS = 50
 #: How many things of a kind are stored to weigh one.
 WEIGHED = 5000
 #: The release that a run without a limit or a rate is compared with, and the row of its store.
-EARLIER = "0.1.0"
+EARLIER = "version 0.1.0"
 EARLIER_COMMIT = "fd2ca13"
 OF_EARLIER = f"the same with {EARLIER}"
 

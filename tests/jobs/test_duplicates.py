@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from pages import ROOT
 from waiting import DEADLINE, wait_until
 
@@ -30,6 +32,7 @@ time = SimpleNamespace(sleep=work)
 """
 
 
+@pytest.mark.quick
 def test_of_equal_calls_one_runs_and_a_later_one_runs_even_after_a_kill(open_shop):
     # Given fifty equal calls, of which one is running
     shop = open_shop(ROOT / "README.md", OWN_CODE)

@@ -26,6 +26,8 @@ from celery_singleton_lock.messages import delivery, headers
 from left_by_runs import WAITING
 from steady import at
 
+pytestmark = pytest.mark.by_version
+
 RATES = ((10, 1.0), (1, 3600.0))
 WORKER = "celery@here"
 PACKAGE = Path(celery_singleton_lock.__file__).parents[1]
