@@ -55,7 +55,7 @@ def test_the_examples_run_with_both_test_runners(project):
     output, _ = run(project, "-m", "pytest", "-p", "no:celery")
     django_output, _ = run(project, "manage.py", "test", "-p", "test_unittest.py")
 
-    assert "19 passed" in output, output
+    assert "20 passed" in output, output
     assert "System check identified no issues" in django_output
     assert re.search(r"Ran 1 test .*\n\nOK", django_output), django_output
 
