@@ -59,7 +59,7 @@ MARKERS = [
     "quick: the first tier, which `tox run` runs; a test without a tier's mark is in the second",
     "nightly(part): the third tier; it wins over quick",
     "unit: is in tests/unit, and therefore quick unless it is lengthy",
-    "lengthy: a unit test that takes seconds, and so is in the second tier",
+    "lengthy: a unit test or a file of them that takes seconds, and so is in the second tier",
     "contract: is in tests/contract; each supported Redis and Valkey runs it",
     "by_version: its outcome depends on the Python, Celery or redis-py; each supported one runs it",
     "promised(when, where): holds a cell of the table in docs/operations/redis.md",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from functools import cache
 from pathlib import Path
 from zlib import crc32
@@ -59,9 +58,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @cache
 def _may_be_quick(path: Path) -> bool:
+    text = path.read_text("utf-8")
     if path.is_relative_to(TESTS / "unit"):
-        return True
-    return bool(re.search(r"mark\.quick|QUICK", path.read_text("utf-8")))
+        return "pytestmark = pytest.mark.lengthy" not in text
+    return "mark.quick" in text or "QUICK" in text
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest selects by marker

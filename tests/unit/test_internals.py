@@ -31,6 +31,8 @@ from celery_singleton_lock.worker.request import SingletonRequest
 from celery_singleton_lock.worker.worker_check import StoreCheck
 from pages import ROOT
 
+pytestmark = pytest.mark.lengthy
+
 #: kombu's module for SQS imports boto3.
 ON_SQS = [pytest.mark.nightly(part="sqs"), pytest.mark.by_version]
 ROWS = [
@@ -81,7 +83,6 @@ def mocked_google():
     del resolve_name("kombu.transport").gcpubsub
 
 
-@pytest.mark.lengthy
 @pytest.mark.parametrize(("when", "row", "name"), ROWS)
 def test_each_name_is_installed_and_the_check_names_it_once_it_is_deleted(request, when, row, name):
     library = import_module(row.owner.partition(".")[0])

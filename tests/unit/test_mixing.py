@@ -28,6 +28,8 @@ from celery_singleton_lock import (
 from celery_singleton_lock.django import DjangoSingletonTask
 from orders import Order, place_order
 
+pytestmark = pytest.mark.lengthy
+
 
 def new_app(**options):
     app = Celery("shop", set_as_current=False, broker="memory://", **options)

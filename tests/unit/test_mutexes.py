@@ -52,6 +52,8 @@ from interrupting import interrupter  # noqa: F401
 from parked_fleet import KEY, Fleet, Run, without_threads
 from waiting import DEADLINE
 
+pytestmark = pytest.mark.lengthy
+
 PACKAGE = Path(celery_singleton_lock.__file__).parent
 US, THEM = Claimant("ours", "celery@here", 7), Claimant("theirs", "celery@there", 7)
 
@@ -407,7 +409,6 @@ def modules():
     return {path: [n for n in ast.walk(tree) if isinstance(n, kinds)] for path, tree in trees}
 
 
-@pytest.mark.lengthy
 def test_these_tests_list_every_threading_primitive_in_the_package(modules):
     mutexes, others = set(), set()
     for path, nodes in modules.items():

@@ -30,6 +30,8 @@ from celery_singleton_lock.options.limits import parse_limit, parse_rates
 from celery_singleton_lock.options.lock_options import parse_seconds
 from pages import ROOT
 
+pytestmark = pytest.mark.lengthy
+
 #: Characters of a pumped text. A linear parser needs milliseconds for it, a quadratic one seconds.
 SIZE = 40_000
 #: Seconds of CPU for one input. Other processes on a busy machine do not count.
@@ -151,7 +153,6 @@ def check(parse, value):
             assert len(str(error)) <= 2000  # noqa: PT017 - most inputs raise nothing
 
 
-@pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore::SyntaxWarning", "ignore::DeprecationWarning")  # of ast.parse
 @pytest.mark.parametrize("name", [*OF_VALUES, *OF_TEXTS])
 def test_a_parser_answers_quickly_with_a_value_or_a_short_error(name):
@@ -188,7 +189,6 @@ def uses_of_patterns():
                 yield pattern, method if method in ("match", "fullmatch") else "findall"
 
 
-@pytest.mark.lengthy
 def test_no_regular_expression_in_the_package_is_slow_on_a_pumped_text():
     uses = dict.fromkeys(uses_of_patterns())
 

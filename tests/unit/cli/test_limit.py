@@ -19,6 +19,8 @@ from celery_singleton_lock.locking.stores.terms import Rate
 from cli_of_one_app import HERE, THERE
 from limited_tasks import runs
 
+pytestmark = pytest.mark.lengthy
+
 __all__ = ["runs"]
 
 

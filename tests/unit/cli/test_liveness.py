@@ -9,6 +9,8 @@ import pytest
 from celery_singleton_lock import Holder
 from celery_singleton_lock.cli import liveness
 
+pytestmark = pytest.mark.lengthy
+
 
 @pytest.mark.parametrize("is_alive", [True, False])
 @pytest.mark.parametrize("ttl", [1, 1.5, 30, 3600])

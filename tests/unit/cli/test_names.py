@@ -9,6 +9,8 @@ from celery_singleton_lock.cli.output import short
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from cli_of_one_app import HERE
 
+pytestmark = pytest.mark.lengthy
+
 ID, OTHER = "7f9c5b6d-1f2e-4c3d-8b4a-5e6f7a8b9c0d", "7f9c0000-1f2e-4c3d-8b4a-5e6f7a8b9c0e"
 FORCE = ("-y", "--force")
 

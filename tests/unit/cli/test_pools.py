@@ -8,6 +8,8 @@ import pytest
 
 from cli_of_one_app import HERE
 
+pytestmark = pytest.mark.lengthy
+
 RELEASES = ["current", "fd2ca13", "64d00bf"]
 
 

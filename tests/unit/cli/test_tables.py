@@ -14,6 +14,8 @@ from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.workflows import Report, Workflow, step_name
 from cli_of_one_app import HERE
 
+pytestmark = pytest.mark.lengthy
+
 NAME = "acme_warehouse.integrations.carriers.tasks.synchronise_tracking_numbers"
 WORKER = "celery@orders-worker-7f9c5b6d8-x2x4z"
 ID = "7f9c5b6d-1f2e-4c3d-8b4a-5e6f7a8b9c0d"
@@ -84,7 +86,6 @@ OWN_COLUMNS = {"plain": "TTL", "seats": "SEATS", "rate": "RATE", "workflow": "ST
 MIXES = [mix for size in (1, 2, 3, 4) for mix in itertools.combinations(KINDS, size)]
 
 
-@pytest.mark.lengthy
 @pytest.mark.parametrize("is_long", [False, True], ids=["short", "long and in trouble"])
 @pytest.mark.parametrize("words", [("list",), ("list", "--args")], ids=["list", "with arguments"])
 @pytest.mark.parametrize("kinds", MIXES, ids="+".join)

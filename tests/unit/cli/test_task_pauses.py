@@ -20,6 +20,8 @@ from celery_singleton_lock.locking.keys import queued_key
 from celery_singleton_lock.locking.stores.base import Claimant, Place
 from cli_of_one_app import HERE, THERE
 
+pytestmark = pytest.mark.lengthy
+
 #: A bucket → a lock key of the task "buy" in it. They are the same in all tests.
 IN_EACH_BUCKET = {}
 
