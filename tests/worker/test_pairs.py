@@ -242,10 +242,22 @@ class Scenario:
         """The last call, which is waiting; or a new one before it is sent, if it would not wait."""
         is_new = "interrupt" in self.pair or self.calls[-1].id == self.calls[0].id
         self.revoked = str(uuid4()) if is_new else self.calls[-1].id
-        control, workers = self.fleet.app.control, len(self.fleet.workers)
-        assert len(control.revoke(self.revoked, reply=True, limit=workers, timeout=60)) == workers
+        self.ask_workers("revoke", self.revoked)
         if is_new:
             self.call(self.tasks[0], task_id=self.revoked)
+        else:
+            # As with any task, a revoke does not reach a call that is already in the pool. If it is
+            # trying for its lock just now, the gate has to stay closed until that try has failed.
+            soon(lambda: not any(self.ask_workers("is_in_pool", self.revoked)), "its try is over")
+
+    def ask_workers(self, command, task_id):
+        """The answer of each worker to a remote command."""
+        workers = len(self.fleet.workers)
+        replies = self.fleet.app.control.broadcast(
+            command, {"task_id": task_id}, reply=True, limit=workers, timeout=DEADLINE
+        )
+        assert len(replies) == workers
+        return [answer for reply in replies for answer in reply.values()]
 
     def all_calls_end(self, *more):
         for call in (*self.calls, *more):

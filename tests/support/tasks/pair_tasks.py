@@ -14,11 +14,13 @@ from typing import Any, NamedTuple
 from celery import Celery
 from celery.exceptions import Retry
 from celery.signals import before_task_publish, task_received
+from celery.worker.control import inspect_command
 
 import worker_app
 from celery_singleton_lock import LeaseLostError, SingletonTask
 from celery_singleton_lock.features.join import JOIN_GRACE
 from celery_singleton_lock.signals import lock_refused
+from celery_singleton_lock.worker.received import received
 from history import KEPT_FOR
 from worker_app import _client, _gate, _wait_at_gate
 
@@ -225,6 +227,13 @@ def forget(pair: Pair) -> None:
 def was(what: str, task_id: str) -> bool:
     """Whether a worker has "received" this call, or it was "refused" its lock."""
     return bool(_client(os.getpid()).exists(f"pair:{what}:{task_id}"))
+
+
+@inspect_command()
+def is_in_pool(state, task_id):
+    """Whether this worker has passed a call to its pool, which has not given it back yet."""
+    request = received(task_id)
+    return bool(request and request.is_in_pool and not request.has_left_pool)
 
 
 def _note(request: Any = None, event: Any = None, **_: Any) -> None:
