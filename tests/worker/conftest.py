@@ -409,7 +409,8 @@ def new_label(
     labels: list[str] = []
 
     def new_label() -> str:
-        labels.append(uuid4().hex[:12])
+        # It begins with a letter, because a command would read 1234e5678901 as a number.
+        labels.append(f"a{uuid4().hex[:11]}")
         return labels[-1]
 
     yield new_label
