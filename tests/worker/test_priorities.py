@@ -103,12 +103,16 @@ def test_commands_show_the_order_of_the_line_and_the_true_waiting_times(fleet, l
         wait_until_all_wait(fleet, 30)
         (urgent,) = fleet.publish(by_priority, label, priority=fleet.urgent)
         wait_until_first(fleet, key, urgent)
+        # A worker reports the calls behind its first ten only with its next heartbeat.
+        wait_until(lambda: fleet.locks.status(key).waiting == 31, "all calls are reported")
 
         line = fleet.locks.line(key)
         why = [
             json.loads(run_command(fleet.app, "why", i, "--json")[1]) for i in (urgent, bulk[-1])
         ]
-        _, listed = run_command(fleet.app, "holder", by_priority.name, label, "--waiting")
+        _, listed = run_command(
+            fleet.app, "holder", by_priority.name, label, "--waiting", "--timeout", str(DEADLINE)
+        )
 
     assert all(began - 1 < waiter.since < time.time() + 1 for waiter in line)
     assert all(began - 1 < answer["since"] < time.time() + 1 for answer in why)
