@@ -96,7 +96,7 @@ def keeping_for_retry(
     seconds = seconds_until(run.task.app, eta, countdown)
     held_for = 0.0
     if run.key.endswith(call.key):  # the retry needs the same lock; call.key has no prefix
-        if options.lock_scope == "one_in_total" and not run.is_eager:
+        if options.reserves_lock_for_retry and not run.is_eager:
             held_for = seconds + options.lock_reservation_ttl
         elif options.lock_on_retry == "hold":
             held_for = seconds + options.lock_ttl
@@ -145,13 +145,19 @@ def _reserve(run: Run, call: Call, seconds: float) -> list[str]:
     lock_key = run.locks.address.key_prefix + call.key
     key = reserved_key(options, lock_key)
     claimant = call.claimant(lock_key, run.id, run.is_result_ignored, run.may_expire)
-    # With "one_in_total", the run keeps its lock. But that names the call of this attempt, so a
-    # retry with other arguments needs its own key too.
-    keeps_lock = key == run.key and run.own_lease.is_held
+    # A lock that the run keeps names the call of this attempt, so a retry with other arguments
+    # needs its own key too.
+    keeps_lock = options.reserves_lock_for_retry and key == run.key and run.own_lease.is_held
     is_same = is_same_call(claimant.call, run.own_lease.request.claimant.call)
     lock_covers_retry = is_same or claimant.yields_to_any
     if keeps_lock and lock_covers_retry:
         return [key]
+    kept = [key] if keeps_lock else []
+    possible_keys = claimant.possible_keys(key)
+    if not possible_keys:
+        return kept
+    if key == run.key and run.own_lease.is_held:
+        claimant.unfit_holder = run.id  # or the store would refuse the retry for this attempt
     ttl = min(seconds + options.lock_reservation_ttl, LONGEST)
     try:
         answer = run.locks.store.reserve(key, claimant, ttl)
@@ -163,10 +169,10 @@ def _reserve(run: Run, call: Call, seconds: float) -> list[str]:
             "before the retry runs",
             error,
         )
-        return [key, claimant.own_key]
+        return list(dict.fromkeys(kept + possible_keys))
     if not (answer.is_reserved and answer.key):
-        return [key]
-    return [answer.key, key] if keeps_lock else [answer.key]
+        return kept or possible_keys[:1]
+    return [answer.key, *kept]
 
 
 def _undo_reservation(run: Run, keys: list[str]) -> None:

@@ -10,7 +10,7 @@ import click
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, lock_name_of
 from ..views import LockSnapshot
-from .calls import reserved_calls
+from .calls import first_queued_orders, reserved_calls
 from .common import Subcommand, as_json, fetch_arguments, more_queues, timeout
 from .fleet_warnings import why_locks_may_be_elsewhere
 from .layout import escaped, plural
@@ -123,7 +123,9 @@ def list_(
     del filters["queues"]  # no filter: the app knows these queues by now
     every, partly_paused = all_locks(Locks(app))
     if filters["state"] == "reserved":
-        every = [*every, *reserved_calls(app)]
+        every += reserved_calls(app)
+    elif filters["state"] is None:
+        every += first_queued_orders(app, every)
     for pause in partly_paused:
         ctx.obj.error(escaped(describe_task(pause)))
     rows = list(_filtered(ctx, [one for status in every for one in status.per_holder()], **filters))

@@ -76,6 +76,8 @@ class LockOptions:
     lock_ttl: float = 30.0
     lock_min_hold_from_start: float = 0.0
     lock_on_retry: str = "release"
+    #: Whether that comes from the task, and not from a setting or the default.
+    has_own_lock_on_retry: bool = False
     lock_reservation_ttl: float = 3600.0
     on_lease_lost: str = "warn"
     #: Policy that an ``on_conflict`` callable must not return → what the task or its app lacks.
@@ -158,6 +160,24 @@ class LockOptions:
         """Whether the lock may be kept for a run's task id after that run has released it."""
         is_held = self.lock_on_retry == "hold" or self.lock_scope == "one_in_total"
         return is_held or self.lock_min_hold_from_start > 0
+
+    @cached_property
+    def reserves_only_call(self) -> bool:
+        """Whether a queued call leaves its lock free, so that no other call waits for it (R15).
+
+        These are the options for orders. Without a window, programs may rely on it that the first
+        call runs first, and callers before 0.4 would not see the reservation and double the call.
+        """
+        has_line = self.on_conflict == "wait" and self.lock_scope == "one_in_total"
+        return has_line and bool(self.lock_duplicate_window)
+
+    @property
+    def reserves_lock_for_retry(self) -> bool:
+        """Whether the scope keeps the lock from the end of one attempt to the start of the next."""
+        asks_to_release = self.has_own_lock_on_retry and self.lock_on_retry == "release"
+        if self.reserves_only_call and asks_to_release:
+            return False
+        return self.lock_scope == "one_in_total"
 
     def call_digest(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """A digest of the task and all arguments; empty if one of them has no canonical form."""

@@ -141,6 +141,7 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
         "on_lease_lost": reader.one_of("on_lease_lost", "warn", "abort"),
         "on_conflict": on_conflict,
     }
+    values["has_own_lock_on_retry"] = "lock_on_retry" not in reader.settings
     values = {name: value for name, value in values.items() if value is not None}
     options = LockOptions(
         task_class.name, lock_name, signature, lock_args, lock_scope=lock_scope, **values

@@ -1,8 +1,9 @@
 """Publishes calls, and reserves those whose lock begins at the publish.
 
 A reservation belongs to a task id, and has a digest of the call's arguments. A lock has only one,
-so each further call in its line reserves a key of its own: see ``QueuedCall``. The reserved key
-travels in the message, because during a deploy the worker may derive another one.
+so each further call in its line reserves a key of its own: see ``QueuedCall``. An order always
+does: see ``LockOptions.reserves_only_call``. The reserved key travels in the message, because
+during a deploy the worker may derive another one.
 
 What becomes of a duplicate that reaches a worker is decided in ``options/policies``.
 """
@@ -117,6 +118,7 @@ class Call(NamedTuple):
             key, self.args, self.kwargs, is_result_ignored, may_expire
         )
         claimant = QueuedCall(task_id_str(task_id), socket.gethostname(), os.getpid(), summary)
+        claimant.leaves_lock_free = self.options.reserves_only_call
         if digest := summary.lstrip(UNSTORED + UNSURE):
             claimant.own_key = first_call_key(lock_key, digest)
             claimant.yields_to_any = self.options.policy.drops_duplicates
@@ -236,7 +238,9 @@ def _reserve_and_send(
     claimant = call.claimant(
         lock_key, task_id, ignores_result(task, message), _may_expire(task, message)
     )
-    keys = [key, claimant.own_key]  # until the store has answered, it may have reserved either
+    keys = claimant.possible_keys(key)  # until the store has said which it has reserved
+    if not keys:
+        return send()
     try:
         reservation = _reserve(task, locks, key, call, claimant, message)
     except StoreError as error:
@@ -271,12 +275,12 @@ def _reserve_and_send(
 
 def reservation_headers(keys: Sequence[str]) -> dict[str, str]:
     """The headers that name one or two reserved keys. Earlier releases free only the first."""
-    return dict(zip((RESERVED, ALSO_RESERVED), filter(None, keys), strict=False))
+    return dict(zip((RESERVED, ALSO_RESERVED), keys, strict=False))
 
 
 def cancel_keys(locks: AppLocks, keys: Sequence[str], task_id: str) -> None:
     """Free those of these keys that are reserved for this task id."""
-    for key in filter(None, keys):
+    for key in keys:
         locks.cancel(key, task_id)
 
 

@@ -200,7 +200,8 @@ class BaseRequest(ReportingRequest):
         """Keep duplicates out of the queue until the next delivery of the message has started.
 
         If that delivery may be parked, the lock must not be kept for it: no release would wake it,
-        and the whole line would stand still. Then the call gets its own reservation back.
+        and the whole line would stand still. Then the call gets its own reservation back. So
+        does an order that did not have the lock while it was queued.
         """
         options = self.lock_options
         locks = self._locks
@@ -213,7 +214,8 @@ class BaseRequest(ReportingRequest):
         joins_line = options.on_conflict == "wait" and not self.may_have_its_lock
         will_wait = has_place or joins_line
         may_be_parked = delivery.key and delivery.can_be_parked and will_wait
-        if not may_be_parked:
+        leaves_lock_free = options.reserves_only_call and reserved != claim.key
+        if not (may_be_parked or leaves_lock_free):
             locks.store.hold(claim.key, claim.owner_token, options.lock_reservation_ttl)
         elif reserved and lock_of_call(reserved):
             call = Claimant(task_id_str(self.id), self.hostname, os.getpid(), self.call_fingerprint)

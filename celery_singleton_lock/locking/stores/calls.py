@@ -30,14 +30,24 @@ class QueuedCall(Claimant):
     Attributes:
         own_key: The call's key; empty if its arguments have no digest.
         yields_to_any: Whether any run with the lock's key will do, and not only an equal call.
+        leaves_lock_free: Whether to reserve the call's key in any case. As the call has no second
+            key then, it takes this one from ``unfit_twin``.
         unfit_holder: The task id of a run with the lock's key that will not do.
         unfit_twin: Likewise with the call's key.
     """
 
     own_key = ""
     yields_to_any = False
+    leaves_lock_free = False
     unfit_holder = ""
     unfit_twin = ""
+
+    def possible_keys(self, key: str) -> list[str]:
+        """The keys that ``reserve(key, …)`` may take for this call. If none, do not ask it."""
+        keys = [] if self.leaves_lock_free else [key]
+        if self.own_key:
+            keys.append(self.own_key)
+        return keys
 
     def rule_out(self, refusal: Reservation) -> bool:
         """Have the store overlook the run that it has named. Returns whether to ask it again.

@@ -29,6 +29,8 @@ class Reserver:
         """
         if isinstance(claimant, QueuedCall) and claimant.own_key:
             key = self._choose_key(key, claimant)
+            if claimant.leaves_lock_free and key == claimant.own_key:
+                self.cancel(key, claimant.unfit_twin)
             return self._reserve(key, claimant, seconds)._replace(key=key)
         return self._reserve(key, claimant, seconds)
 
@@ -41,6 +43,8 @@ class Reserver:
             is_fit = refusal.holder.task_id not in ("", call.unfit_holder)
             is_covered = refusal.is_same_call or call.yields_to_any
             return key if is_fit and is_covered else call.own_key
+        if call.leaves_lock_free:
+            return call.own_key
         twin = self._entries.lock(call.own_key)
         return call.own_key if twin and twin.holder.task_id != call.unfit_twin else key
 

@@ -10,6 +10,7 @@
 -- ARGV  own_call         digest of the run's call, or ""
 -- ARGV  keep_ms          ms that the reservation shall be kept
 -- ARGV  [yields_to_any]  1 to refuse for any run that has the lock, and not only for an equal call
+-- ARGV  [leaves_free]    1 to reserve the call's own key even if the lock is free
 -- ARGV  [unfit_holder]   task id of a run that is no reason to refuse, if it has the lock
 -- ARGV  [unfit_twin]     the same, if it has the call's own key
 -- Returns  words with spaces between them, because a client reads a table more slowly. The holder
@@ -89,11 +90,12 @@ if place then
 end
 
 if not is_ours then
-  if twin_id and (is_taken or twin_id ~= unfit_twin) then
+  local can_pass_twin = leaves_free or not is_taken  -- by taking its key, or the lock
+  if twin_id and not (twin_id == unfit_twin and can_pass_twin) then
     local twin = read_briefly(own_key)
     return refuse(twin, twin)
   end
-  if is_taken then
+  if is_taken or leaves_free then
     entry.key = own_key
   elseif is_anybody_queued then
     count_served()
