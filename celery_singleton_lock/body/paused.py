@@ -58,6 +58,8 @@ def find_successor(run: Run) -> Holder | None:
     key = read_reserved_key(run.headers)
     if not key or lock_of_call(key) != run.key:
         return None
+    if not run.waiting.requeues:
+        return None  # it has been in no pause, but its reservation may have expired in the queue
     if run.retries or run.waiting.is_redelivered:
         return None  # a run whose body may have begun is never skipped (R5)
     first = call_store(run, partial(run.locks.store.holder, key))
