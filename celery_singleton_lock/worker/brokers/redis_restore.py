@@ -1,4 +1,4 @@
-"""With Redis as the broker, the messages that waited in a dead worker soon come to another one.
+"""With Redis as the broker, the calls of a dead worker soon come to another one.
 
 With Redis, a message comes again once it has been unacknowledged for the ``visibility_timeout``, an
 hour by default. That is too late for a singleton task, because other calls depend on its message:
@@ -7,9 +7,12 @@ may leave thousands.
 
 So the workers share a list in the broker, beside kombu's own. A worker lists each message of a
 singleton task from when it receives it until its run starts, whatever it waits for: its lock, its
-eta, Celery's ``rate_limit`` or a slot. It renews its entries every few seconds. After its death
-nothing renews them. Then any other worker has kombu restore the messages to their queues, as
-kombu does after the timeout.
+eta, Celery's ``rate_limit`` or a slot. A run that may start again stays listed until it ends. The
+worker renews its entries every few seconds. After its death nothing renews them. Then any other
+worker has kombu restore the messages to their queues, as kombu does after the timeout.
+
+A thread writes the list, so that the consumer never waits for Redis. It does so once a second, by
+when most runs have started and need no entry. For a message that must not be late, it does at once.
 
 An entry is a delivery tag, which stays the same when the message is delivered again. So an entry
 that a worker leaves behind, as after a lost connection, could take the message from the next
@@ -35,7 +38,7 @@ from celery import bootsteps
 from kombu.transport import virtual
 
 from ...forks import without_forks
-from ...internals import finish_fetch, unrestored
+from ...internals import close_despite_failed_fetch, finish_fetch, unrestored
 from ...locking.stores.refusals import Refusals
 from ...messages.broker import redis_client
 from ...mutexes import SignalSafeEvent, new_mutex
@@ -48,7 +51,9 @@ from ..base_request import BaseRequest
 RETURNS_AFTER = 30.0
 #: Seconds between two looks at which messages have come and gone here.
 POLL_INTERVAL = 1.0
-#: The number of looks after which this worker renews all its entries.
+#: Seconds from an urgent message to the next look, which serves all that have come meanwhile.
+URGENT_WITHIN = 0.005
+#: After so many poll intervals, this worker renews all its entries.
 RENEW_ALL_EVERY = 10
 #: How many messages one command names at most.
 NAMED_AT_ONCE = 1000
@@ -104,7 +109,7 @@ class EarlyRestore:
     def __init__(self, consumer: Any) -> None:
         self._consumer = consumer
         self.is_stopping = False
-        #: Delivery tag → request, for the messages that wait here, in the order of their arrival.
+        #: Delivery tag → request, for the listed messages, in the order of their arrival.
         self._waiting: dict[str, BaseRequest] = {}
         #: Delivery tags that the next look has to enter in the list, and to remove from it.
         self._new: set[str] = set()
@@ -117,7 +122,7 @@ class EarlyRestore:
         self._dropped: list[tuple[Any, float]] = []
         self._renewed_at = time.monotonic()
         self._is_over = False
-        self._end = SignalSafeEvent()
+        self._look_now = SignalSafeEvent()
         self._refusals = Refusals(
             "calls waiting in a worker may be delivered twice, and if the worker crashes, they "
             "may not be redelivered until the visibility_timeout has passed"
@@ -142,6 +147,7 @@ class EarlyRestore:
         """Use the connection that the consumer has now."""
         self._channel = self._consumer.task_consumer.channel
         self._client = redis_client(self._channel)
+        self._update_script = self._client.register_script(_UPDATE)
         self._list = waiting_set_key(self._channel)
         if self._dropped:
             self._consumer.call_soon(self._restore_dropped)
@@ -163,42 +169,55 @@ class EarlyRestore:
             self._waiting = {}
             self._new = set()
 
-    def note_received(self, request: BaseRequest, is_listed: bool = False) -> None:
+    def note_received(
+        self, request: BaseRequest, is_listed: bool = False, is_urgent: bool = False
+    ) -> None:
         """Have the next look enter a message that has just come. It may have an entry already."""
         tag = request.message.delivery_tag
-        request.message.is_singleton = True
+        allow_restore(request.message)
         with self._mutex:
             self._waiting[tag] = request
             self._new.add(tag)
             if is_listed or request.delivery_info.get("redelivered"):
                 self._gone.add(tag)
+        if is_urgent and not is_listed:
+            self._look_now.set()
 
-    def forget(self, request: BaseRequest) -> None:
-        """Have the next look remove the entry of a run that has started, or never will."""
+    def forget(self, request: BaseRequest, is_moved: bool = False) -> None:
+        """Have the next look remove the entry of a run that has started, or never will.
+
+        The entry of a message that ``is_moved`` is only no longer renewed. The move removes it, and
+        if that fails because the broker is down, the entry has to bring the message back.
+        """
         tag = request.message.delivery_tag
         with self._mutex:
             if self._waiting.get(tag, request) is not request:
                 return  # the entry is that of a later delivery
             self._waiting.pop(tag, None)
-            if tag in self._new:  # most runs start before a look, and cost the broker nothing
+            if is_moved:
+                self._new.discard(tag)
+                self._gone.discard(tag)
+            elif tag in self._new:  # most runs start before a look, and cost the broker nothing
                 self._new.remove(tag)
             else:
                 self._gone.add(tag)
 
     def _run(self) -> None:
         """The thread's loop: keep this worker's entries in the broker up to date, until closed."""
-        looks = 0
+        renew_at = 0.0
         is_last = False
         while not is_last:
             is_last = self._is_over
+            renews_all = time.monotonic() >= renew_at and not is_last
             try:
                 with without_forks():
-                    self._poll(renews_all=looks % RENEW_ALL_EVERY == 0 and not is_last)
-                looks += 1
+                    self._poll(renews_all)
+                if renews_all:
+                    renew_at = time.monotonic() + POLL_INTERVAL * RENEW_ALL_EVERY
             except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
                 self._refusals.log(error, "list")
-            if not is_last:
-                self._end.wait(POLL_INTERVAL)
+            if not is_last and self._look_now.wait(POLL_INTERVAL):
+                time.sleep(URGENT_WITHIN)
 
     def _poll(self, renews_all: bool) -> None:
         """Update the broker's list with the messages that have come and gone here.
@@ -240,11 +259,10 @@ class EarlyRestore:
                 raise
 
     def _update(self, new: Collection[str], gone: Collection[str]) -> Any:
-        update = self._client.register_script(_UPDATE)
         # Usually one script call. The last one's answer counts, because all is renewed by then.
         for entered, removed in zip_longest(_in_parts(new) or [[]], _in_parts(gone), fillvalue=()):
             args: list[Any] = [LIST_LIVES, RETURNS_AFTER, len(entered), *entered, *removed]
-            lapsed_until = update([self._list], args)
+            lapsed_until = self._update_script([self._list], args)
         self._refusals.note_success("list")
         return lapsed_until
 
@@ -333,7 +351,7 @@ class EarlyRestore:
     def close(self) -> None:
         """End the thread after a last look. A broker that does not answer delays that briefly."""
         self._is_over = True
-        self._end.set()
+        self._look_now.set()
         self._thread.join(2 * POLL_INTERVAL)
 
 
@@ -352,6 +370,8 @@ class EarlyRestoreStep(bootsteps.StartStopStep):
 
     def start(self, consumer: Any) -> None:
         """The consumer has a new connection."""
+        if consumer.connection.transport.driver_type == "redis":
+            close_despite_failed_fetch(consumer.task_consumer.channel)
         if early_restore := get_early_restore(consumer):
             early_restore.connect()
         elif EarlyRestore.is_needed(consumer):
@@ -375,6 +395,11 @@ class EarlyRestoreStep(bootsteps.StartStopStep):
 def get_early_restore(consumer: Any) -> EarlyRestore | None:
     """The :class:`EarlyRestore` of this consumer; ``None`` if it has none."""
     return _EARLY_RESTORE.get(consumer) if consumer else None
+
+
+def allow_restore(message: Any) -> None:
+    """Have this worker restore a message if kombu fails to after a lost connection."""
+    message.is_singleton = True
 
 
 def _disown(message: Any) -> None:

@@ -33,6 +33,7 @@ from ...options.lock_options import LockOptions
 from ..backlog.mover import Mover, Way
 from ..base_request import BaseRequest
 from ..brokers.base import Backlog, Call, fetched_from
+from ..brokers.redis_restore import allow_restore
 from .lines import WorkerLines
 from .requests import request_of
 from .runs import MOST_BYTES, MOST_BYTES_IN_LINE, State, TrackedRun, TrackedRuns, in_order
@@ -297,6 +298,7 @@ class Overflow:
         """The call of a message that leaves this worker."""
         for hooks in app_hooks(self._consumer.app):
             hooks.on_move(message, *backlog)
+        allow_restore(message)  # the move may fail, and a diverted message has had no request
         call = Call(message, backlog, waiting)
         # The broker forgets that it has redelivered a message when that is published again.
         return call.as_redelivered() if message.delivery_info.get("redelivered") else call
