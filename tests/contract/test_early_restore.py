@@ -6,6 +6,7 @@ import threading
 import time
 from contextlib import suppress
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from kombu import Connection, Consumer, Queue
@@ -160,6 +161,28 @@ def test_a_run_in_the_pool_of_a_stopping_worker_stays_listed_until_it_starts_or_
 
         worker.early.requeue(has_pool_stopped=True)
         assert (client.llen(QUEUE), client.hlen("unacked"), noted(client)) == (1, 1, {})
+
+
+def test_an_urgent_message_is_listed_by_the_thread_before_its_next_look(
+    private_server, new_worker, monkeypatch
+):
+    writers = []
+    update = EarlyRestore._update
+
+    def note_and_update(*args):
+        writers.append(threading.current_thread())
+        return update(*args)
+
+    monkeypatch.setattr(EarlyRestore, "_update", note_and_update)
+    monkeypatch.setattr(early_restore, "POLL_INTERVAL", 2 * DEADLINE)
+    worker = new_worker()
+    wait_until(lambda: writers, "the first look has begun")
+
+    worker.early.note_received(request_of(SimpleNamespace(delivery_tag="7"), {}), is_urgent=True)
+
+    with private_server.client() as client:
+        wait_until(lambda: list(noted(client)) == ["7"], "it is listed")
+    assert threading.current_thread() not in writers
 
 
 def test_the_thread_ends_with_its_worker(new_worker):
@@ -344,6 +367,40 @@ def test_messages_that_a_worker_could_not_requeue_are_restored_from_their_entrie
         sweep(new_worker())
 
         assert (client.llen(QUEUE), noted(client)) == (2, {})
+
+
+@pytest.mark.usefixtures("without_thread")
+def test_a_message_whose_move_has_failed_is_restored_from_its_entry(
+    private_server, new_worker, deliver
+):
+    worker = new_worker()
+    deliver(worker, 1)
+    worker.early._poll(renews_all=True)
+    with private_server.client() as client:
+        worker.early.forget(worker.fetched[0], is_moved=True)
+        let_entries_lapse(client)
+
+        sweep(worker)
+
+        assert (client.llen(QUEUE), noted(client)) == (1, {})
+
+
+@pytest.mark.usefixtures("without_thread")
+def test_a_renewal_that_fails_just_before_the_connection_is_lost_removes_no_entry(
+    private_server, new_worker, deliver, monkeypatch
+):
+    worker = new_worker()
+    deliver(worker, 1)
+    worker.early._poll(renews_all=True)
+    with monkeypatch.context() as patch, suppress(ConnectionError):
+        patch.setattr(worker.early, "_update", Mock(side_effect=ConnectionError))
+        worker.early._poll(renews_all=True)
+
+    worker.early.disconnect()
+    worker.early._poll(renews_all=False)
+
+    with private_server.client() as client:
+        assert len(noted(client)) == 1
 
 
 def lose_connection(worker, client, can_restore=False):

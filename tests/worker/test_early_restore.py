@@ -1,8 +1,10 @@
-"""With Redis as the broker, messages that wait in a dead worker come back early, and no others."""
+"""With Redis as the broker, which messages of a dead worker come back early, and which do not."""
 
 from __future__ import annotations
 
 import json
+import re
+from functools import partial
 
 import celery
 import pytest
@@ -79,7 +81,8 @@ def test_every_kind_of_waiting_message_is_redelivered_soon_after_its_worker_is_k
         waiting["without a slot"] = send(run_in_line, free)
         delayed = send(debounced, later, 1, countdown=1800)
         ids = {delayed.id, *(result.id for result in waiting.values())}
-        wait_until(lambda: listed(client) == ids, "the waiting messages are listed, and no others")
+        restarts = {running.id} if pool == "prefork" else set()
+        wait_until(lambda: listed(client) == ids | restarts, "these are listed, and no others")
 
         # When it is killed, and its entries lapse
         dead.kill()
@@ -93,7 +96,8 @@ def test_every_kind_of_waiting_message_is_redelivered_soon_after_its_worker_is_k
     heir.wait_for_log(f"[{delayed.id}] received")
     started = [run.task_id for run in history.runs(held, freed, due, later, free)]
     assert sorted(started) == sorted(ids - {delayed.id, waiting["joined"].id})
-    assert running.id not in heir.logs()
+    assert (running.id in heir.logs()) == bool(restarts)
+    heir.kill()  # or the copy would start next
     lock = share_late.lock(busy)
     Locks(share_late.app).force_release(lock.key, share_late.holder(busy))  # its holder is dead
 
@@ -118,7 +122,8 @@ def test_a_stopping_worker_requeues_waiting_calls_and_keeps_running_ones(
 
     # Then the delayed call is in the queue while the body goes on, and no entry is left to lapse
     wait_until(lambda: client.llen(queue) == 1, "the delayed call is requeued")
-    wait_until(lambda: not listed(client), "no entry is left")
+    renewed = {running.id} if pool == "prefork" else set()
+    wait_until(lambda: listed(client) == renewed, "no other entry is left")
     # Celery 5.4 drops acknowledgements during a shutdown, also of the run's earlier delivery.
     may_drop_ack = pool == "gevent" and celery.VERSION < (5, 5)
     unacked = [json.loads(entry)[0]["headers"]["id"] for entry in client.hvals("unacked")]
@@ -130,6 +135,7 @@ def test_a_stopping_worker_requeues_waiting_calls_and_keeps_running_ones(
     if may_drop_ack:
         queued = [task_id for task_id in queued if task_id != running.id]
     assert queued == [delayed.id]
+    assert not listed(client)
 
 
 @SLOW
@@ -177,3 +183,47 @@ def test_a_worker_lists_its_messages_again_after_a_lost_connection(
 
     assert waiting.get(timeout=DEADLINE) == label
     wait_until(lambda: listed(client) == {delayed.id}, "its entry is gone")
+
+
+@pytest.mark.parametrize("rejects", [True, False])
+def test_a_running_call_stays_listed_only_with_reject_on_worker_lost_and_at_its_first_delivery(
+    start_worker, kill_settings, sender, client, history, new_label, rejects
+):
+    settings = {"task_acks_late": True, "task_reject_on_worker_lost": rejects}
+    first, again = new_label(), new_label()
+    sender.send_task(hold.name, (again,))
+    with sender.connection() as connection:
+        connection.default_channel.basic_get(kill_settings["task_default_queue"]).requeue()
+    running = sender.send_task(hold.name, (first,))
+    start_worker(**kill_settings | settings)
+    history.wait_for_starts(first)
+    history.wait_for_starts(again)
+
+    # Once a later message is listed, the worker has had a look since these two started.
+    delayed = sender.send_task(debounced.name, (new_label(), 1), countdown=1800)
+    expected = {delayed.id, running.id} if rejects else {delayed.id}
+    wait_until(lambda: listed(client) == expected, "these are listed, and no others")
+
+    open_gate(first, again)
+    wait_until(lambda: listed(client) == {delayed.id}, "the end of a run removes its entry")
+    wait_until(lambda: not hold.holder(first) and not hold.holder(again), "both have ended")
+
+
+@pytest.mark.by_version
+@for_each("pool", prefork=IN_CI, threads=SLOW, gevent=SLOW)
+def test_a_worker_with_waiting_calls_survives_a_restart_of_its_broker(
+    start_worker, kill_settings, sender, broker_server, client, label, pool
+):
+    worker = start_worker(pool=pool, **kill_settings)
+    with run_in_line.lock(label):
+        calls = [sender.send_task(run_in_line_late.name, (label,)) for _ in range(3)]
+        status = partial(Locks(run_in_line.app).status, run_in_line.lock(label).key)
+        wait_until(lambda: status().waiting == 3 == client.hlen("unacked"), "all are parked")
+        client.save()
+
+        broker_server.kill()
+        wait_until(lambda: re.search("Cannot connect|Unrecoverable", worker.logs()), "it notices")
+        broker_server.restart()
+
+    assert "Unrecoverable" not in worker.logs()
+    assert [call.get(timeout=DEADLINE) for call in calls] == [label] * 3

@@ -52,7 +52,7 @@ RETURNS_AFTER = 30.0
 #: Seconds between two looks at which messages have come and gone here.
 POLL_INTERVAL = 1.0
 #: Seconds from an urgent message to the next look, which serves all that have come meanwhile.
-URGENT_WITHIN = 0.005
+URGENT_WITHIN = 0.01
 #: After so many poll intervals, this worker renews all its entries.
 RENEW_ALL_EVERY = 10
 #: How many messages one command names at most.
@@ -166,6 +166,7 @@ class EarlyRestore:
             self._dropped += [(message, time.time()) for message in ours]
         with self._mutex:
             self._channel = None
+            self._gone.difference_update(self._waiting)
             self._waiting = {}
             self._new = set()
 
@@ -216,8 +217,15 @@ class EarlyRestore:
                     renew_at = time.monotonic() + POLL_INTERVAL * RENEW_ALL_EVERY
             except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
                 self._refusals.log(error, "list")
-            if not is_last and self._look_now.wait(POLL_INTERVAL):
-                time.sleep(URGENT_WITHIN)
+            if not is_last:
+                self._wait_for_next_look()
+
+    def _wait_for_next_look(self) -> None:
+        look_at = time.monotonic() + POLL_INTERVAL
+        while (left := look_at - time.monotonic()) > 0 and self._look_now.wait(left):
+            time.sleep(URGENT_WITHIN)
+            if self._new or self._is_over:  # else the urgent run has started, and needs no entry
+                return
 
     def _poll(self, renews_all: bool) -> None:
         """Update the broker's list with the messages that have come and gone here.
