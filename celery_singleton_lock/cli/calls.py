@@ -6,17 +6,21 @@ There may be far more of these than locks, so commands look for them only when t
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from ..app.locks import AppLocks
 from ..locking.keys import is_success_key, lock_name_of, lock_of_call
 from ..locking.stores.calls import KnowsCalls
+from ..options.names import DEDUPLICATING_SCOPES
 from ..views import LockSnapshot
 from ..worker.startup_warnings import tasks_that_lock
+from .output import age
 
 #: How many entries are held in memory at a time.
 _READ_AT_ONCE = 1000
+#: Seconds after which a call that is due counts as overdue. That of a dead worker is back by then.
+OVERDUE_AFTER = 60.0
 
 
 def call_entries(app: Any, is_wanted: Callable[[str], object] = bool) -> Iterator[LockSnapshot]:
@@ -54,3 +58,28 @@ def first_queued_orders(app: Any, locks: Iterable[LockSnapshot]) -> list[LockSna
         if lock not in by_lock or order.holders[0].since < by_lock[lock].holders[0].since:
             by_lock[lock] = order
     return list(by_lock.values())
+
+
+def overdue_reservations(app: Any, locks: Iterable[LockSnapshot]) -> Iterator[LockSnapshot]:
+    """Those of these locks, and those reservations of single calls, whose call is long overdue.
+
+    The store does not say when a call is due, but a reservation ends ``lock_reservation_ttl`` after
+    that. It ends sooner for a call with ``expires``, so its age has to agree.
+    """
+    tasks = (task._singleton_options for task in tasks_that_lock(app))
+    by_name = {task.lock_name: task for task in tasks if task.lock_scope in DEDUPLICATING_SCOPES}
+    if not by_name:
+        return
+    for status in chain(locks, reserved_calls(app)):
+        call = status.holder
+        options = by_name.get(lock_name_of(status.key))
+        if call is None or options is None or len(status.holders) != 1:
+            continue
+        is_kept_only_for_retries = (
+            options.reserves_lock_for_retry and not options.lock_min_hold_from_start
+        )
+        is_retry = call.state == "kept" and is_kept_only_for_retries
+        if call.state == "reserved" or is_retry:
+            due_for = options.lock_reservation_ttl - (call.ttl_left or 0.0)
+            if min(due_for, age(call.since)) > OVERDUE_AFTER:
+                yield status

@@ -27,6 +27,7 @@ from ..worker.startup_warnings import (
     warnings_on_missing_time_limits,
     warnings_on_setup,
 )
+from .calls import overdue_reservations
 from .common import EXIT_FAILURE, Subcommand, as_json, timeout
 from .fleet import Fleet, Setup, ask_fleet, fetch_pools
 from .fleet_warnings import differences, unread_queues, warn_if_ignored, worker_warnings
@@ -45,6 +46,7 @@ from .liveness import DEAD, RunStates
 from .lookup import MOST_NAMED
 from .output import (
     NOT_CHECKED,
+    age,
     as_data,
     describe_holder,
     describe_overrides,
@@ -57,6 +59,7 @@ from .output import (
 )
 from .queues import Queues
 from .release import how_to_end
+from .rows import oldest_first
 from .tables import Column, echo_table
 
 #: Seconds that SQS has for an answer at least. It is further away than the workers.
@@ -120,6 +123,7 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
         if any(is_wildcard(status.key) or not one.is_of_task for one in status.overrides)
     ]
     concerns += _warnings_on_overrides(fleet, overridden)
+    notes = list(_notes_on_overdue_calls(app, fleet))
     if is_json:
         found = {
             "store": fleet.here["locks"],
@@ -127,6 +131,7 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
             "workers": list(fleet.tasks),
             "paused_tasks": [task_pause_as_data(task_pause) for task_pause in fleet.paused],
             "overridden": [as_data(status) for status in overridden],
+            "notes": [in_one_line(note) for note in notes],
         }
         sentences = [in_one_line(concern) for concern in concerns]
         echo_json(ctx, {**found, "setups": fleet.setups, "concerns": sentences})
@@ -145,6 +150,7 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
             if len(overridden) > MOST_NAMED:
                 more = plural(len(overridden) - MOST_NAMED, "more override")
                 echo(ctx, remedy(f"To see {more}", singleton_command("list")))
+            echo(ctx, *notes)
             echo(
                 ctx,
                 f"Found {plural(len(concerns), 'problem')}:" if concerns else "No problems found",
@@ -223,6 +229,24 @@ def _overdue_holders(app: Any, fleet: Fleet) -> Iterator[tuple[LockSnapshot, Hol
             allowed = allowed_hold(app, row.key, holder)
         if running_for(AppLocks.of(app), holder) > allowed + GRACE:
             yield row, holder, allowed
+
+
+def _notes_on_overdue_calls(app: Any, fleet: Fleet) -> Iterator[str]:
+    """Name the reserved calls that should have started long ago. A long queue is no problem."""
+    overdue = sorted(overdue_reservations(app, fleet.locks), key=oldest_first)
+    for status in overdue[:MOST_NAMED]:
+        (call,) = status.holders
+        yield with_details(
+            f"Note: task {call.task_id} is overdue, so its message is lost or slow",
+            f"Its reservation for {short(status.key)} is {span(age(call.since))} old, and keeps "
+            f"duplicates out for another {span(call.ttl_left or 0.0)}",
+            suggest("To see where it is", "why", call.task_id),
+        )
+    if len(overdue) > MOST_NAMED:
+        yield with_details(
+            f"Note: the same applies to {plural(len(overdue) - MOST_NAMED, 'more task')}",
+            remedy("To see all reservations", singleton_command("list", "--state", "reserved")),
+        )
 
 
 def _time_limit(app: Any, setup: Setup, pool: Pool) -> float | None:
