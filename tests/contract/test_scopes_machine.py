@@ -59,12 +59,14 @@ class Slot:
         until: The tick at which it is over unless something is done.
         run: Which execution has it; ``None``: it is kept for one that is to come.
         kept_for: Ticks that it is to be kept once that one gives it back.
+        is_new: Whether no run of that task id has had it yet.
     """
 
     task_id: str
     until: int
     run: Run | None = None
     kept_for: int = 0
+    is_new: bool = False
 
 
 class ScopeMachine(RuleBasedStateMachine):
@@ -171,10 +173,12 @@ class ScopeMachine(RuleBasedStateMachine):
             assert not has_begun
             assert not published
         elif has_begun:
+            self._take_reservation(delivery)
             assert self.lock is None or self._is_kept_for(self.lock, run.task_id)
             assert not published
             self._take_lock(run)
         else:
+            self._take_reservation(delivery)
             assert self.lock is not None or in_line
             assert not self._is_kept_for(self.lock, run.task_id)
             self._refused(delivery, published)
@@ -325,7 +329,13 @@ class ScopeMachine(RuleBasedStateMachine):
         """Whether a call that may be skipped has lost its own key to an equal call."""
         may_be_skipped = self.is_lifetime and not delivery.is_known_as_redelivered
         is_anothers = self.own and self.own.task_id != delivery.task_id
-        return may_be_skipped and delivery.has_own_key and is_anothers
+        return may_be_skipped and delivery.is_promised and delivery.has_own_key and is_anothers
+
+    def _take_reservation(self, delivery):
+        """A call that was reserved does not give way to one that is only queued."""
+        is_anothers = self.lock and self.lock.is_new and self.lock.task_id != delivery.task_id
+        if is_anothers and (delivery.is_reserved or delivery.has_own_key):
+            self.lock = None
 
     def _free_own_key(self, delivery):
         if delivery.has_own_key and self._is_kept_for(self.own, delivery.task_id):
@@ -354,7 +364,7 @@ class ScopeMachine(RuleBasedStateMachine):
         return is_over or delivery.task_id in worker_state.revoked
 
     def _reserve(self, task_id, ticks):
-        slot = Slot(task_id, self.fleet.now + ticks)
+        slot = Slot(task_id, self.fleet.now + ticks, is_new=True)
         if self.is_lifetime:
             self.lock = slot
         else:
