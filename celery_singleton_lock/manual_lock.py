@@ -59,7 +59,7 @@ class _ManualLease(LeaseView):
             Whether this call freed the lock. False also means that it had been lost.
 
         Raises:
-            StoreError: The store did not answer. The lock expires.
+            StoreError: The store did not answer. A thread keeps trying.
         """
         if self._hold.lease.pid != os.getpid():
             return False
@@ -70,8 +70,7 @@ class _ManualLease(LeaseView):
             return super()._start_release()  # a forked child lacks the threads of its parent
         # Its holder may move on before a thread is free, and must not re-enter this lease then.
         self._locks.forget(self._hold)
-        server = self._locks.store.server_of(self._hold.lease.key)
-        return self._locks.part(AsyncCalls).releasing.submit(self.release, server)
+        return self._locks.part(AsyncCalls).releasing.submit(self.release)
 
 
 class _OpenBlock(NamedTuple):
@@ -258,7 +257,7 @@ class Lock:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Release the lock. If the store does not answer, that is logged, and the lock expires."""
+        """Release the lock. If the store does not answer, log that, and retry in a thread."""
         lease = self._pop_lease()
         try:
             self._release_logged(lease.release)
@@ -297,7 +296,7 @@ class Lock:
             release()
         except StoreError as reason:
             logger.warning(
-                "%s. Could not release %s, so it will expire after its TTL",
+                "%s. Could not release %s, so it will expire after its TTL unless a retry succeeds",
                 reason,
                 self.key,
                 extra=_log_fields(self.key),

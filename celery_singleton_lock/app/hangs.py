@@ -1,7 +1,8 @@
-"""Spares callers the timeout of a store that hangs, so that other tasks keep their slots (R13).
+"""Has a thread wait for a store that hangs or is down, so that callers need not.
 
-After one slow failure, no process of the worker asks that server for a new lock. A thread waits for
-it instead. Renewals and releases are always sent, because a held lock depends on them.
+After one slow failure, no process of the worker asks that server for a new lock, so other tasks
+keep their slots (R13). Renewals and a run's release are always sent, because a held lock depends on
+them. The same thread sends each release again that has got no answer (R15).
 """
 
 from __future__ import annotations
@@ -10,24 +11,38 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
+
+from celery.signals import worker_process_shutdown, worker_shutdown
 
 from ..errors import NO_ANSWER, StoreError
+from ..escaping import get_logger
 from ..locking.keys import bucket_keys, bucket_of
 from ..locking.stores.base import LockStore
 from ..mutexes import new_mutex
 from .shared_memory import SharedMemory
 
+logger = get_logger(__name__)
+
 #: Seconds from which a failure is slow. A server that refuses connections holds nobody up.
 SLOW = 0.1
 #: Seconds from one probe to the next at least.
-PROBE_INTERVAL = 1.0
+PROBE_INTERVAL = 0.5
 #: Seconds for which a server still counts as hanging if a probe is overdue. The process that sent
 #: it may have exited.
 GRACE = 10.0
+#: Seconds for which a worker's process puts off its exit while it has retries left.
+LONGEST_WAIT_AT_EXIT = 5.0
 
 Answer = TypeVar("Answer")
+
+
+class _Retry(NamedTuple):
+    """A request about the lock ``key`` that has got no answer."""
+
+    key: str
+    operation: Callable[[], object]
+    give_up_at: float
 
 
 class Hangs:
@@ -38,8 +53,11 @@ class Hangs:
         self._buckets = bucket_keys(key_prefix)
         self._shared = shared
         self._mutex = new_mutex()
-        #: Each server that a thread of this process waits for → what to do when it answers.
-        self._awaited: dict[str, list[Callable[[], object]]] = {}
+        #: Each server that a thread of this process waits for → what to send when it answers.
+        self._awaited: dict[str, list[_Retry]] = {}
+        self._pid = os.getpid()
+        for signal in worker_process_shutdown, worker_shutdown:
+            signal.connect(self._wait_before_exit, dispatch_uid=id(self))
 
     def call(self, key: str, operation: Callable[[], Answer]) -> Answer:
         """Return the result of ``operation``, which asks the store about this lock.
@@ -57,14 +75,31 @@ class Hangs:
             seconds = time.monotonic() - asked_at
             if seconds >= SLOW and not error.is_refused:
                 self._spare(key, seconds + GRACE)
-                self.wait_in_thread(key)
+                self._wait_in_thread(key)
+            raise
+
+    def call_until_answered(
+        self, key: str, operation: Callable[[], Answer], seconds: float, can_wait: bool = False
+    ) -> Answer:
+        """Return the result of ``operation``. If that fails, a thread repeats it for ``seconds``.
+
+        However long a server hangs, it gets one more try, because it then grants the locks that it
+        was asked for. With ``can_wait``, it gets none before, as in :meth:`call`.
+
+        Raises:
+            StoreError: The first try has failed, or was not made.
+        """
+        try:
+            return self.call(key, operation) if can_wait else operation()
+        except StoreError:
+            self._wait_in_thread(key, _Retry(key, operation, time.monotonic() + seconds))
             raise
 
     def is_hanging(self, key: str) -> bool:
         """Whether the server of this lock hangs. If so, a thread finds out when that ends."""
-        if self._shared.status.hangs_until[bucket_of(key)] <= time.monotonic():
+        if not self._is_spared(key):
             return False
-        self.wait_in_thread(key)
+        self._wait_in_thread(key)
         return True
 
     def watch_all(self) -> None:
@@ -72,30 +107,54 @@ class Hangs:
         for key in self._buckets:
             self.is_hanging(key)
 
-    def wait_in_thread(self, key: str, *then: Callable[[], object]) -> None:
-        """Have a thread wait until this lock's server no longer hangs, and then call ``then``."""
+    def _wait_in_thread(self, key: str, *retries: _Retry) -> None:
+        """Have a thread wait until this lock's server answers, and then send these retries."""
         server = self._store.server_of(key)
         with self._mutex:
             if server not in self._awaited:
                 threading.Thread(
                     target=self._wait, args=(server, key), name="singleton-probe", daemon=True
                 ).start()
-            self._awaited.setdefault(server, []).extend(then)
+            self._awaited.setdefault(server, []).extend(retries)
 
     def _wait(self, server: str, key: str) -> None:
-        pid = os.getpid()
-        try:
-            # With eventlet, a forked child has a copy of this greenlet.
-            while os.getpid() == pid and (seconds := self._seconds_to_fail(key)) >= SLOW:
+        """The thread's loop. It ends when the server does not hang, and no retry is left."""
+        if not self._is_spared(key):
+            time.sleep(PROBE_INTERVAL)  # the first try has only just failed
+        while os.getpid() == self._pid:  # with eventlet, a forked child has a copy of this greenlet
+            seconds = self._seconds_to_fail(key)
+            if seconds >= SLOW:
                 self._spare(key, seconds + GRACE)
-                time.sleep(max(0.0, PROBE_INTERVAL - seconds))
-        finally:
+            else:
+                self._send_retries(server)
+                with self._mutex:
+                    self._spare(key, 0.0)
+                    if not self._awaited[server]:
+                        del self._awaited[server]
+                        return
+            time.sleep(max(0.0, PROBE_INTERVAL - seconds))
+
+    def _send_retries(self, server: str) -> None:
+        with self._mutex:
+            retries = self._awaited[server]
+        for retry in retries.copy():
+            try:
+                retry.operation()
+            except Exception as error:  # noqa: BLE001 -- this thread has to survive
+                if time.monotonic() < retry.give_up_at:
+                    continue
+                line = "%s. Stopped retrying for %s, so a success or a release may be missing there"
+                logger.warning(line, error, retry.key)
             with self._mutex:
-                jobs = self._awaited.pop(server, [])
-        for job in jobs:
-            with suppress(StoreError):  # the next one may still reach the store
-                job()
-        self._spare(key, 0.0)
+                retries.remove(retry)
+
+    def _wait_before_exit(self, **_: object) -> None:
+        """The thread ends with its process, as after ``worker_max_tasks_per_child``."""
+        give_up_at = time.monotonic() + LONGEST_WAIT_AT_EXIT
+        while os.getpid() == self._pid and time.monotonic() < give_up_at:
+            if not any(self._awaited.copy().values()):
+                return
+            time.sleep(0.05)
 
     def _seconds_to_fail(self, key: str) -> float:
         """Probe with a renewal that changes nothing: like a lock, it needs the replicas too."""
@@ -105,7 +164,12 @@ class Hangs:
         except StoreError as error:
             if not error.is_refused:
                 return time.monotonic() - asked_at
+        except Exception as error:  # noqa: BLE001 -- this thread has to survive
+            logger.debug("Could not probe the lock store: %r", error)
         return 0.0
+
+    def _is_spared(self, key: str) -> bool:
+        return bool(self._shared.status.hangs_until[bucket_of(key)] > time.monotonic())
 
     def _spare(self, key: str, seconds: float) -> None:
         """Set for how long the server of this lock is not asked."""

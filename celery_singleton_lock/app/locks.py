@@ -275,11 +275,13 @@ class AppLocks:
         A lock that the run has had before is still kept for its minimum time, ``at_least_for``. A
         lock of another task id is left alone, so ``key`` may come from a message.
         """
+        cancel = partial(self.store.cancel, key, task_id_str(task_id), at_least_for, place)
         try:
-            self.store.cancel(key, task_id_str(task_id), at_least_for, place)
+            self.hangs.call_until_answered(key, cancel, seconds=LockOptions.lock_ttl)
         except (StoreError, ValueError) as error:  # ValueError: a message named an invalid key
             logger.warning(
-                "%s. Could not cancel the reservation of task %s, so it will expire after its TTL",
+                "%s. Could not cancel the reservation of task %s, so it will expire after its TTL "
+                "unless a retry succeeds",
                 error,
                 task_id,
             )
@@ -364,7 +366,7 @@ class Hold:
             Whether this call has freed it. False also means that it had been lost.
 
         Raises:
-            StoreError: The store did not answer. The lock expires.
+            StoreError: The store did not answer. A thread keeps trying.
         """
         self._locks.forget(self)
         is_freed = self._locks.release_lease(self.lease, has_succeeded)

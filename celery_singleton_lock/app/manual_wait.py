@@ -93,19 +93,22 @@ class ManualWait:
     def give_up(self) -> None:
         """Leave the line, and release the lock if it was acquired."""
         if self.lease:
-            with suppress(StoreError):  # both expire
+            with suppress(StoreError):  # a thread keeps trying
                 self._locks.release_lease(self.lease)
 
     def _ask(self, due_in: float | None = None) -> float:
         """Ask for the lock. Returns the seconds left to wait in line; 0.0 if the wait is over."""
+        hangs = self._locks.hangs
         lease = self.lease
         place = Place(self._place.number, self._place.served, due_in)
         if lease:
-            answer = lease.acquire(place)
+            answer = hangs.call(lease.key, partial(lease.acquire, place))
         else:
             lease = self._new_lease()
+            lease.retries = hangs
             self.lease = lease
-            answer = lease.acquire(place if self._seconds > 0 else None)
+            first_place = place if self._seconds > 0 else None
+            answer = hangs.call(lease.key, partial(lease.acquire, first_place))
             if not answer.is_acquired and self._seconds > 0:
                 self._emit_refusal("wait", answer.holder)
                 self._seconds = min(self._seconds, longest_wait(self._app))
@@ -155,8 +158,7 @@ class AsyncWait(ManualWait):
             self._start_to_give_up()
             raise
         except BaseException:
-            with suppress(StoreError):  # its lock and its place in line expire
-                await to_the_end(self._start_to_give_up())
+            await to_the_end(self._start_to_give_up())
             raise
 
     async def _wait(self, pass_turn: Callable[[], None]) -> None:
@@ -174,14 +176,11 @@ class AsyncWait(ManualWait):
             due_in = pause if pause > HEARTBEAT_INTERVAL else None
             # A line that moves must not queue behind the polls for locks that stay held.
             threads = self._calls.asking if pause < _LATER_PAUSE else self._calls.polling
-            left = await asyncio.wrap_future(self._submit(threads, partial(self._ask, due_in)))
+            left = await asyncio.wrap_future(threads.submit(partial(self._ask, due_in)))
             if not left:
                 return
             await asyncio.sleep(min(pause, left))
         await asyncio.wrap_future(blocking)
-
-    def _submit(self, threads: Threads, function: Callable[[], T]) -> Future[T]:
-        return threads.submit(function, self._locks.store.server_of(self._keys.taken))
 
     def _ask(self, due_in: float | None = None) -> float:
         with self._mutex:
@@ -192,11 +191,10 @@ class AsyncWait(ManualWait):
 
         def release() -> None:
             with self._mutex:
-                if self.lease:
-                    self._locks.release_lease(self.lease)
+                self.give_up()
 
         self._has_given_up = True
-        return self._submit(self._calls.asking, release)
+        return self._calls.asking.submit(release)
 
     @contextmanager
     def _among_coroutines(self) -> Iterator[tuple[asyncio.Future[None], Callable[[], None]]]:

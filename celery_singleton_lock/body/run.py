@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any
 
 from celery import states
@@ -24,6 +24,7 @@ from ..escaping import get_logger, task_id_str
 from ..locking.lease import Lease
 from ..locking.store_lease import StoreLease
 from ..locking.stores.base import Claimant, LockRequest, Window
+from ..locking.stores.calls import Success
 from ..messages.delivery import DELIVERY, UNSEEN, Delivery
 from ..messages.headers import (
     ALSO_RESERVED,
@@ -288,15 +289,21 @@ class Run:
             min_hold = float(self.task.lock_min_hold_from_start or 0)
             AppLocks.of(self.task.app).cancel(reserved, self.id, min_hold)
 
-    def _record_success(self, window: Window) -> None:
+    def _note_success(self, window: Window) -> None:
+        """Have the release record the success, or do so now if the run has no lock for that."""
         task_id, worker, pid, _ = self.claimant()
-        success = Holder(task_id, worker, pid, self.started_at, self.lease.fencing_token)
-        record_success(self.locks, window, success)
-        if self.retry_record not in ("", window.key):
-            record_success(self.locks, window._replace(key=self.retry_record), success)
+        lease = self.lease
+        holder = Holder(task_id, worker, pid, self.started_at, lease.fencing_token)
+        retry_key = "" if self.retry_record == window.key else self.retry_record
+        success = Success(window, holder, retry_key)
+        is_beside_record = self.key == self.named_key  # an inner lock may be on another server
+        if isinstance(lease, StoreLease) and not lease.is_over and is_beside_record:
+            lease.success = success
+        else:
+            record_success(self.task, success)
 
     def release(self, has_succeeded: bool) -> None:
-        """Release the run's own lease, once. If the store is down, log it: the lock expires."""
+        """Release the run's own lease, once. If the store is down, a thread keeps trying."""
         lease = self.lease
         is_forked = isinstance(lease, StoreLease) and lease.pid != os.getpid()
         if self._is_released or is_forked:
@@ -304,15 +311,12 @@ class Run:
         if self._abort:
             self._abort.disarm()
         if self.window and has_succeeded:
-            self._record_success(self.window)
+            self._note_success(self.window)
         if not isinstance(lease, StoreLease):
             return
         try:
             if self._hold:
                 self._hold.end(has_succeeded)
-            elif lease.is_unanswered and self.locks.hangs.is_hanging(lease.key):
-                # When Redis wakes up, it grants the lock that this run has asked for.
-                self.locks.hangs.wait_in_thread(lease.key, partial(self.locks.release_lease, lease))
             else:
                 self.locks.release_lease(lease, has_succeeded)
         except StoreError as error:
@@ -320,7 +324,7 @@ class Run:
             level = logging.WARNING if lease.fencing_token else logging.DEBUG
             logger.log(
                 level,
-                "%s. Could not release %s, so it will expire after its TTL",
+                "%s. Could not release %s, so it will expire after its TTL unless a retry succeeds",
                 error,
                 lease.key,
                 extra=self.fields,

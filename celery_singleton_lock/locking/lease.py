@@ -51,7 +51,7 @@ class Lease(ABC):
             True if this call released the lock, and False if it was already released or lost.
 
         Raises:
-            StoreError: The lock store is unreachable. The lock expires after its TTL.
+            StoreError: The lock store is unreachable. A thread keeps trying for one TTL.
         """
 
     async def release_async(self) -> bool:

@@ -11,12 +11,15 @@ import os
 import time
 from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
+from typing import Protocol, cast
 
 from ..errors import Holder, LeaseLostError, StoreError
 from ..escaping import shorten
 from ..mutexes import new_mutex
 from .lease import Lease
-from .stores.base import PLACE_LIVES, Acquisition, Claim, LockRequest, LockStore, Place
+from .stores.base import PLACE_LIVES, Acquisition, Claim, LockRequest, LockStore, Mark, Place
+from .stores.calls import KnowsCalls, Success
 from .stores.terms import PLAIN, Terms, with_urgency
 
 #: Seconds after which a run that waits in line asks again, to stay in line. It asks at least
@@ -51,6 +54,15 @@ class _State(Enum):
     RELEASED = auto()
 
 
+class Retries(Protocol):
+    """Sends a release again if the store does not answer: see ``Hangs``."""
+
+    def call_until_answered(
+        self, key: str, operation: Callable[[], bool], seconds: float, can_wait: bool = False
+    ) -> bool:
+        """Returns or raises what the first try does."""
+
+
 class StoreLease(Lease):
     """A lease on a lock in a store. It ends ``ttl`` seconds after the store last confirmed it.
 
@@ -63,10 +75,12 @@ class StoreLease(Lease):
     Attributes:
         key: The lock key.
         ttl: Seconds until the lock expires if nothing renews it.
-        on_freed: Called when this lease has released the lock, or has left it to expire because the
+        on_freed: Called when this lease has released the lock, or has tried to and the
             store did not answer. It is not called after a loss.
         before_check: Called first by :meth:`check`, to raise an interruption that is due.
         give_back: Called instead of the store's ``release``, with the same arguments, if it is set.
+        retries: If it is set, a release that fails is tried again for one ttl.
+        success: If it is set, the release records it.
         fencing_token: 0 until the lock is acquired.
     """
 
@@ -74,6 +88,8 @@ class StoreLease(Lease):
     on_freed: Callable[[], object] = staticmethod(lambda: None)
     before_check: Callable[[], object] = staticmethod(lambda: None)
     give_back: Callable[..., bool] | None = None
+    retries: Retries | None = None
+    success: Success | None = None
 
     def __init__(
         self,
@@ -132,11 +148,6 @@ class StoreLease(Lease):
     def is_held(self) -> bool:
         """Whether the lock was acquired, and neither released nor lost since."""
         return self._state is _State.HELD and self._clock() < self._expires_at
-
-    @property
-    def is_unanswered(self) -> bool:
-        """Whether the lock was asked for without an answer, so the store may have granted it."""
-        return self._state is _State.ASKED
 
     @property
     def is_over(self) -> bool:
@@ -385,7 +396,7 @@ class StoreLease(Lease):
             Whether this call has released the lock. False also means that it was lost before.
 
         Raises:
-            StoreError: The store did not answer. The lock expires.
+            StoreError: The store did not answer. The lock expires, unless a retry frees it.
         """
         with self._release_mutex:
             before = self._state
@@ -395,15 +406,16 @@ class StoreLease(Lease):
             # this state remains, and release() can be called again.
             self._state = _State.RELEASING
         was_held = before in (_State.HELD, _State.LOST)
-        release = self.give_back or self._store.release
+        release = partial(self._send_release, self._request.mark if has_succeeded else None)
         try:
-            is_freed = release(
-                self.key,
-                self._request.owner_token,
-                self.at_least_for,
-                self._place is not None,
-                self._request.mark if has_succeeded else None,
-            )
+            if self.retries:
+                # A server that hangs reads a run's release before what its duplicates send later.
+                is_of_run = self.fencing_token and self._request.claimant.task_id
+                is_freed = self.retries.call_until_answered(
+                    self.key, release, self.ttl, can_wait=not is_of_run
+                )
+            else:
+                is_freed = release()
         except StoreError:
             self._state = _State.RELEASED
             if was_held:
@@ -413,3 +425,12 @@ class StoreLease(Lease):
         if is_freed:
             self.on_freed()
         return is_freed
+
+    def _send_release(self, mark: Mark | None) -> bool:
+        owner_token = self._request.owner_token
+        if self.success:
+            store = cast(KnowsCalls, self._store)
+            return store.record_and_release(self.success, self.key, owner_token, mark)
+        release = self.give_back or self._store.release
+        may_wait = self._place is not None
+        return release(self.key, owner_token, self.at_least_for, may_wait, mark)

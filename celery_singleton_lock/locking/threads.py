@@ -16,7 +16,6 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from ..errors import StoreError
 from ..escaping import get_logger
 from ..mutexes import new_mutex
 
@@ -27,7 +26,6 @@ T = TypeVar("T")
 
 class _Call(NamedTuple):
     function: Callable[[], Any]
-    server: str
     future: Future[Any]
 
 
@@ -40,12 +38,10 @@ class Threads:
         self._mutex = new_mutex()
         self._threads: set[threading.Thread] = set()
         self._calls: deque[_Call] = deque()
-        #: Calls whose callers have got an error already: see :meth:`_postpone`.
-        self._postponed: deque[_Call] = deque()
 
-    def submit(self, function: Callable[[], T], server: str = "") -> Future[T]:
-        """Call a function that asks ``server``, with this context. Nothing can cancel that."""
-        call = _Call(partial(copy_context().run, function), server, Future())
+    def submit(self, function: Callable[[], T]) -> Future[T]:
+        """Call a function with this context. Nothing can cancel that."""
+        call = _Call(partial(copy_context().run, function), Future())
         call.future.set_running_or_notify_cancel()
         with self._mutex:
             if len(self._threads) < self._most:
@@ -68,36 +64,15 @@ class Threads:
             try:
                 call.future.set_result(call.function())
             except BaseException as error:  # noqa: BLE001 -- whoever awaits it gets it
-                if isinstance(error, StoreError) and not error.is_refused:
-                    self._postpone(call.server, error)
                 call.future.set_exception(error)
             call = self._next_call()
 
     def _next_call(self) -> _Call | None:
         with self._mutex:
-            if calls := self._calls or self._postponed:
-                return calls.popleft()
+            if self._calls:
+                return self._calls.popleft()
             self._threads.discard(threading.current_thread())
             return None
-
-    def _postpone(self, server: str, error: StoreError) -> None:
-        """Pass an error on to all who are waiting to ask the server that has not answered.
-
-        Otherwise the last of them would sit through the timeouts of all the others. Their calls are
-        still made, so that a release gets through if the server comes back.
-        """
-        with self._mutex:
-            calls = self._calls
-            self._calls = deque()
-            self._calls.extend(call for call in calls if call.server != server)
-            failed = tuple(call for call in calls if call.server == server)
-            self._postponed.extend(call._replace(future=Future()) for call in failed)
-            if not threading.main_thread().is_alive():
-                self._postponed.clear()  # they would keep the process from ending
-        for call in failed:
-            own_error = StoreError(str(error))  # a shared one would collect all their tracebacks
-            own_error.__cause__ = error.__cause__
-            call.future.set_exception(own_error)
 
 
 async def to_the_end(future: Future[T]) -> T:

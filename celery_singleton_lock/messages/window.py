@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, cast
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
@@ -17,7 +18,7 @@ from ..callers.result_backend import result_timestamp
 from ..errors import Holder
 from ..locking.keys import success_key
 from ..locking.stores.base import Window
-from ..locking.stores.calls import KnowsCalls
+from ..locking.stores.calls import UNRECORDED, KnowsCalls, Success
 from .copies import redelivered_within
 from .delivery import Delivery, publish_time, read_message_id
 from .headers import DUE, Waiting, read_first_digest, read_generation
@@ -69,10 +70,13 @@ def call_window(
     )
 
 
-def record_success(locks: AppLocks, window: Window, run: Holder) -> None:
-    """Record a success. Call this before the release, because a duplicate may be next in line."""
-    with locks.refusals("a duplicate of a call that has succeeded may run").logged():
-        cast(KnowsCalls, locks.store).record_success(window, run)
+def record_success(task: Any, success: Success) -> None:
+    """Record a success apart from a release, and before it: a duplicate may be next in line."""
+    locks = AppLocks.of(task.app)
+    record = partial(success.record_in, cast(KnowsCalls, locks.store))
+    ttl = task._singleton_own_options.lock_ttl
+    with locks.refusals(UNRECORDED).logged():
+        locks.hangs.call_until_answered(success.window.key, record, ttl)
 
 
 def record_stored_success(task: Any, task_id: str, window: Window) -> None:
@@ -82,4 +86,4 @@ def record_stored_success(task: Any, task_id: str, window: Window) -> None:
     due_us = min(window.due_us, round(stored_at * 1_000_000))
     # Its start is unknown. The earliest possible one skips no call that should run.
     run = Holder(task_id, "", 0, due_us / 1_000_000, 0)
-    record_success(AppLocks.of(task.app), window._replace(due_us=due_us), run)
+    record_success(task, Success(window._replace(due_us=due_us), run))

@@ -33,7 +33,7 @@ _STORE_METHODS |= {"agree", "seats", "run_operation", "run_operations"}
 _STORE_METHODS |= {"note_delayed", "newer_delayed"}  # debouncing
 _STORE_METHODS |= {"back_off", "set_override", "end_override", "limits"}  # rates and overrides
 _STORE_METHODS |= {"report_steps", "admit", "stop_steps", "workflows"}  # workflows
-_STORE_METHODS |= {"record_success", "find_success", "call_keys"}  # duplicate windows
+_STORE_METHODS |= {"record_success", "record_and_release", "find_success", "call_keys"}  # windows
 
 
 @contextmanager

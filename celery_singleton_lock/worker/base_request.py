@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from ..app.locks import AppLocks
@@ -171,8 +171,10 @@ class BaseRequest(ReportingRequest):
 
     def release_in_store(self, claim: Claim, mark: Mark | None) -> bool:
         """Release the lock of a run whose child is dead, or else its place in line."""
-        store = AppLocks.of(self.app).store
-        return store.release(claim.key, claim.owner_token, may_wait=True, mark=mark)
+        locks = AppLocks.of(self.app)
+        key, owner_token, ttl = claim
+        release = partial(locks.store.release, key, owner_token, may_wait=True, mark=mark)
+        return locks.hangs.call_until_answered(key, release, ttl)
 
     def free_kept_locks(self, is_retried: bool = False) -> None:
         """Free what is kept for this run, or for its retry, because that will not start."""

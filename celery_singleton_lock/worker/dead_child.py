@@ -103,11 +103,14 @@ def release_lock(request: BaseRequest, will_run_again: bool) -> None:
             _record_success(request, key)
     if mark:
         mark = mark._replace(is_needed=True)
-    try:
+    holder = None
+    with locks.refusals("a duplicate of a task that was killed may be published").logged():
         if will_run_again and not is_done and options_of(request).lock_scope == "one_in_total":
             request.keep_lock_for_redelivery()
         # Ask before the release: the signal has the fencing token, which only the child knew.
-        holder = _request_holder(request, locks, key) if lock_released.receivers else None
+        if lock_released.receivers:
+            holder = _request_holder(request, locks, key)
+    try:
         if request.release_in_store(claim, mark):
             _announce_release(request, locks, key, holder)
         elif not will_run_again:
@@ -115,7 +118,7 @@ def release_lock(request: BaseRequest, will_run_again: bool) -> None:
     except StoreError as error:
         logger.warning(
             "%s. Could not release the lock of task %s after its pool process exited, so it "
-            "will expire after its TTL",
+            "will expire after its TTL unless a retry succeeds",
             error,
             request.id,
             extra=log_fields(request.name, request.id, key),

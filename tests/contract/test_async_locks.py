@@ -20,8 +20,8 @@ from celery import Celery
 from another_run import another_holds
 from both_stores import store_by_real_clock  # noqa: F401
 from celery_singleton_lock import ConfigurationError, LockHeldError, StoreError, lock, locks
+from celery_singleton_lock.app import hangs, manual_wait
 from celery_singleton_lock.app import locks as app_locks
-from celery_singleton_lock.app import manual_wait
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.testing import store_away
 from patience import patient
@@ -165,7 +165,18 @@ def test_an_inner_lock_is_served_in_order_while_all_threads_wait_for_the_outer_o
     assert served == [*"abcdef"]
 
 
-@pytest.mark.usefixtures("few_threads")
+@pytest.fixture
+def is_back(app, store, monkeypatch):
+    """Each failure counts as a timeout, and the store answers no probe until this is set."""
+    is_back = threading.Event()
+    monkeypatch.setattr(hangs, "SLOW", 1e-9)
+    monkeypatch.setattr(AppLocks.of(app).hangs, "_store", store)
+    monkeypatch.setattr(store, "renew", lambda *_: is_back.wait(DEADLINE))
+    yield is_back
+    is_back.set()
+
+
+@pytest.mark.usefixtures("few_threads", "is_back")
 def test_questions_that_hang_delay_no_release_and_fail_together(app, anvils, store, monkeypatch):
     asked, timeouts = [], threading.Semaphore(0)
 
@@ -194,8 +205,10 @@ def test_questions_that_hang_delay_no_release_and_fail_together(app, anvils, sto
 
 
 @pytest.mark.usefixtures("few_threads")
-def test_a_release_behind_one_that_times_out_is_made_later(app, anvils, store, monkeypatch, caplog):
-    release, has_timed_out, is_back = store.release, threading.Event(), threading.Event()
+def test_a_release_behind_one_that_times_out_is_made_later(
+    app, anvils, store, is_back, monkeypatch, caplog
+):
+    release, has_timed_out = store.release, threading.Event()
 
     def hang(key, *args):
         if key != anvils.key:
@@ -212,7 +225,8 @@ def test_a_release_behind_one_that_times_out_is_made_later(app, anvils, store, m
             asyncio.get_running_loop().call_soon(has_timed_out.set)
         with pytest.raises(StoreError):
             await failing
-        assert await anvils.acquire_async() is None  # it is not re-entered
+        with pytest.raises(StoreError, match="still hangs"):  # it is not re-entered
+            await anvils.acquire_async()
 
     monkeypatch.setattr(store, "release", hang)
     asyncio.run(main())

@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 from celery.exceptions import Ignore, MaxRetriesExceededError, Reject
 
-from celery_singleton_lock import DuplicateTaskError, LockHeldError, StoreError
+from celery_singleton_lock import DuplicateTaskError, LockHeldError
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.calls import MOST_SUCCESSES
 from celery_singleton_lock.testing import held
@@ -340,23 +340,13 @@ def test_the_record_of_a_periodic_task_does_not_grow(office):
     assert runs(office, 0)
 
 
-def test_the_lock_is_released_if_the_success_cannot_be_recorded(office, caplog):
-    with patch.object(office.store, "record_success", side_effect=StoreError("OOM", False, True)):
-        result = send(office)
-        office.run()
-
-    assert result.state == "SUCCESS"
-    assert office.buy.holder("gig", 0) is None
-    assert "a duplicate of a call that has succeeded may run" in caplog.text
-
-
-def test_a_run_costs_one_more_round_trip_and_a_repeat_one_in_all(office):
+def test_a_run_costs_two_round_trips_and_a_repeat_one(office):
     with office.counting() as first:
         assert runs(office)
     with office.counting() as repeat:
         assert not runs(office)
 
-    assert (first, repeat) == (["acquire", "record_success", "release"], ["acquire"])
+    assert (first, repeat) == (["acquire", "record_and_release"], ["acquire"])
 
 
 def test_a_users_own_store_is_refused(office):

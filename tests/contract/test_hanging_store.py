@@ -99,11 +99,28 @@ def test_all_processes_spare_the_server_that_hangs_and_use_the_others(monkeypatc
     assert cluster.renew.call_count == 2, "one probe of each process"
 
 
-def test_each_postponed_release_is_sent_although_the_one_before_has_failed():
-    store = Mock()
-    releases = [Mock(side_effect=StoreError("the reply was lost")) for _ in range(3)]
+def test_one_manual_lock_asks_and_none_is_left_over(sync, private_server):
+    seats = [sync.lock(number) for number in range(8)]
 
-    Hangs(store, "", SharedMemory()).wait_in_thread(bucket_keys("")[0], *releases)
+    with frozen(private_server), counted(sync, "acquire") as asked:
+        for seat in seats:
+            with pytest.raises(StoreError):
+                seat.acquire()
+
+    assert asked.call_count == 1
+    assert not any(seat.holder() for seat in seats)
+
+
+def test_a_retry_ends_with_its_answer_or_its_time_and_holds_up_no_other(caplog):
+    one = Hangs(Mock(), "", SharedMemory())
+    lost = StoreError("the reply was lost")
+    hopeless = Mock(side_effect=lost)
+    late = Mock(side_effect=[lost, lost, True])
+
+    for release, seconds in (hopeless, 0.0), (late, DEADLINE):
+        with pytest.raises(StoreError):
+            one.call_until_answered("{0}:lock", release, seconds)
     wait_for_probes()
 
-    assert [release.call_count for release in releases] == [1, 1, 1]
+    assert (hopeless.call_count, late.call_count) == (2, 3)
+    assert caplog.text.count("Stopped retrying for {0}:lock") == 1

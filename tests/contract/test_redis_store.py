@@ -32,7 +32,7 @@ from celery_singleton_lock.locking.stores.base import (
     Reserved,
     Window,
 )
-from celery_singleton_lock.locking.stores.calls import QueuedCall
+from celery_singleton_lock.locking.stores.calls import QueuedCall, Success
 from celery_singleton_lock.locking.stores.client import resp as wire
 from celery_singleton_lock.locking.stores.client.cluster import ClusterRoute
 from celery_singleton_lock.locking.stores.client.connections import NotConnectedError
@@ -277,7 +277,9 @@ ASKED = {
     redis_store.RENEW: lambda store: store.renew(KEY, "a", 60.0),
     redis_store.RENEW_SEAT: lambda store: store.renew(KEY, "2.a", 60.0),
     redis_store.admin.HOLDERS: lambda store: store.seats([KEY]),
-    redis_store.RELEASE: lambda store: store.release(KEY, "a", 1.0, True, MARK),
+    redis_store.RELEASE: lambda store: store.record_and_release(
+        Success(Window(KEY, 1, 1, False, 60.0), HOLDER, retry_key=KEY), KEY, "a", MARK
+    ),
     redis_store.line.DECLINE: lambda store: store.decline(KEY, "a"),
     redis_store.HOLD: lambda store: store.hold(KEY, "a", 60.0),
     redis_store.RESERVE: lambda store: store.reserve(KEY, QUEUED_CALL, 60.0),

@@ -18,7 +18,8 @@ from celery_singleton_lock.locking.stores.scripts.constants import CONSTANTS
 
 OF_LUA = """
     and break do else elseif end false for function if in local nil not or repeat return then true
-    until while cjson ipairs math next pairs redis select string table tonumber tostring unpack
+    until while cjson error ipairs math next pairs pcall redis select string table tonumber
+    tostring type unpack
 """
 #: Comments and strings are matched so that no name is found in them.
 TOKEN = re.compile(r"""--.*|"(?:\\.|[^"\\])*"|'[^']*'|\.\.\.?|[=~<>]=|\w+|\S""")

@@ -136,10 +136,16 @@ def _dismiss_closer(free_list: Any, thread: threading.Thread, _: pytest.MonkeyPa
         closer.set()
 
 
+def _dismiss_retries(hangs: Any, _: threading.Thread, patch: pytest.MonkeyPatch) -> None:
+    if hasattr(hangs, "_send_retries"):  # else it is of an earlier release
+        patch.setattr(hangs, "_send_retries", lambda server: hangs._awaited[server].clear())
+
+
 #: The name of a thread of the package → what makes it end.
 DISMISSALS = {
     "singleton-background": _dismiss_background,
     "singleton-idle": _dismiss_closer,
     "singleton-lease-renewal": _dismiss_renewer,
     "singleton-polling": _dismiss_poller,
+    "singleton-probe": _dismiss_retries,
 }

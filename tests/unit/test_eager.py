@@ -227,7 +227,7 @@ def test_an_eager_run_whose_store_is_down_fails(app, locks, store, caplog):
 
 
 @pytest.mark.parametrize("minimum_hold", [0, 3600])
-def test_a_lock_whose_release_failed_keeps_calls_out_for_its_ttl_and_no_longer(
+def test_a_lock_whose_release_is_never_retried_keeps_calls_out_for_its_ttl_and_no_longer(
     app, locks, store, clock, minimum_hold
 ):
     def body(self, sku):
@@ -235,6 +235,7 @@ def test_a_lock_whose_release_failed_keeps_calls_out_for_its_ttl_and_no_longer(
         return sku
 
     locks.store = store
+    locks.hangs._wait_in_thread = lambda *_: None  # as if its process had been killed
     task = a_task(app, body, lock_min_hold_from_start=minimum_hold)
     assert task.delay("anvil").get() == "anvil"
     store.is_down = False

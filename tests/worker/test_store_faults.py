@@ -449,7 +449,9 @@ def test_a_body_outlives_a_failure_that_is_shorter_than_its_ttl(
     assert "lost its lease" not in log()
 
 
-def test_a_lock_whose_release_fails_expires_after_its_ttl(patient, new_log, history, label):
+def test_a_lock_whose_release_fails_is_logged_once_and_does_not_stay(
+    patient, new_log, history, label
+):
     site, worker = patient
     log = new_log(worker)
     result = hold_with_short_ttl.apply_async((label,), queue=worker.worker_queue)

@@ -9,13 +9,16 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from ...errors import Holder
-from .base import Claimant, LockStore, Reservation, Window
+from .base import Claimant, LockStore, Mark, Reservation, Window
 
 #: How many successes of one call are recorded. The last one is not enough, because calls do not
 #: always run in the order in which they were due.
 MOST_SUCCESSES = 20
+#: What follows if a success is not recorded, for the log.
+UNRECORDED = "a duplicate of a call that has succeeded may run"
 
 
 class QueuedCall(Claimant):
@@ -65,6 +68,26 @@ class QueuedCall(Claimant):
         return is_first
 
 
+class Success(NamedTuple):
+    """What a run with a duplicate window leaves in the store if it succeeds.
+
+    Attributes:
+        window: That of its call, or of the first attempt if it is a retry.
+        run: The run.
+        retry_key: Where to record it too, if it is a retry with other arguments; else empty.
+    """
+
+    window: Window
+    run: Holder
+    retry_key: str = ""
+
+    def record_in(self, store: KnowsCalls) -> None:
+        """Record it, without a release."""
+        store.record_success(self.window, self.run)
+        if self.retry_key:
+            store.record_success(self.window._replace(key=self.retry_key), self.run)
+
+
 class KnowsCalls(LockStore):
     """A store that knows a :class:`QueuedCall`, and the ``window`` of an ``Attempt``."""
 
@@ -75,6 +98,19 @@ class KnowsCalls(LockStore):
         A run without a fencing token is known only from its stored result. It is left out if the
         record has its task id already.
         """
+
+    def record_and_release(
+        self, success: Success, key: str, owner_token: str, mark: Mark | None
+    ) -> bool:
+        """As ``release``, but no duplicate can get the lock before the success is recorded.
+
+        It is recorded even if the lock has been lost.
+        """
+        try:
+            success.record_in(self)
+        finally:
+            is_freed = self.release(key, owner_token, 0.0, False, mark)
+        return is_freed
 
     @abstractmethod
     def find_success(self, window: Window) -> Holder | None:

@@ -1,4 +1,4 @@
-"""The record of a call's successes, as in successes.lua and record_success.lua."""
+"""The record of a call's successes, as in successes.lua."""
 
 from __future__ import annotations
 

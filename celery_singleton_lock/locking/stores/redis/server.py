@@ -7,6 +7,7 @@ from functools import lru_cache
 from redis.exceptions import RedisError
 
 from ..base import ON_DECK_FOR, LockStore
+from ..calls import UNRECORDED
 from ..client.endpoint import Endpoint
 from ..client.script_client import ScriptClient
 from ..client.urls import RedisAddress, read_url
@@ -25,6 +26,7 @@ class RedisServer(LockStore):
         self.knows_deck = self._endpoint.longest_command >= 2 * ON_DECK_FOR
         #: Whether all keys of a script have to lie in one slot; see ``check()``.
         self._has_slots = self._endpoint.is_cluster
+        self._refused_records = Refusals(UNRECORDED)
         self._refused_marks = Refusals(
             "a task that succeeded may run again if its message is redelivered"
         )

@@ -4,21 +4,26 @@
 -- a retry (hold.lua), or if its minimum time is not over. A kept lock has no owner. Only a run of
 -- the same task id can take it before it expires.
 --
--- KEYS  lock           lock key
--- KEYS  line           the lock's line
--- KEYS  [mark]         key of the mark that says that the run has succeeded
--- ARGV  own_token      owner token
--- ARGV  [mark_ms]      ms that the mark lives
--- ARGV  [is_marked]    1 to leave the mark in any case. Otherwise it is left only if a copy of the
---                      message asked for the lock during the run
--- ARGV  [at_least_ms]  minimum ms to keep the lock, counted from when it was taken
--- ARGV  [may_wait]     1 if the caller may be waiting in line, which it leaves then
+-- KEYS  lock            lock key
+-- KEYS  line            the lock's line
+-- KEYS  [mark]          key of the mark that says that the run has succeeded
+-- KEYS  [record]        the successes of the run's call, if it has a duplicate window
+-- KEYS  [retry_record]  the same for the arguments of a retry, if those differ
+-- ARGV  own_token       owner token
+-- ARGV  [mark_ms]       ms that the mark lives
+-- ARGV  [is_marked]     1 to leave the mark in any case. Otherwise it is left only if a copy of the
+--                       message asked for the lock during the run
+-- ARGV  [at_least_ms]   minimum ms to keep the lock, counted from when it was taken
+-- ARGV  [may_wait]      1 if the caller may be waiting in line, which it leaves then
+-- ARGV  [success]       JSON: the run to add to the records, as in successes.lua
+-- ARGV  [record_ms]     ms that the records live from now on
 -- Returns  1 released, 0 not ours any more (expired, or another run holds it), or the text of an
---          error: released, but Redis has refused the mark
+--          error: released, but Redis has refused the mark. If it has refused a record, a list of
+--          that answer and the text of the error
 
 -- The fast path: no other run waits for the lock or has asked for it. A script that changes this
 -- for a lock sets the lock's field others.
-if not (at_least_ms or may_wait) then
+if not (at_least_ms or may_wait or record) then
   local owner_token, others, packed_next = unpack(
     redis.call("HMGET", lock, "owner_token", "others", "next"))
   if owner_token == own_token and (others or "") == "" then
@@ -37,7 +42,7 @@ if not (at_least_ms or may_wait) then
   end
 end
 
--- USES  limit entry seats rousing line expiry guard pass_on keep
+-- USES  limit entry seats rousing line expiry guard pass_on keep successes
 
 if may_wait then
   -- If a coroutine was cancelled, its thread may still doze at this place.
@@ -67,11 +72,20 @@ else
   end
 end
 
+-- The mark and the records come after the lock is freed. When memory is short, Redis refuses
+-- commands that need more of it, but only until the script has written something.
+local answer = is_ours and 1 or 0
 -- A copy that an older release has refused is not noted in a seat, so assume that there is one.
 if mark and (is_marked or wants_seat or (is_holder and entry.met ~= "")) then
-  -- SET comes after the lock is freed. When memory is short, Redis refuses commands that need more
-  -- of it, but only until the script has written something.
   local refusal = redis.pcall("SET", mark, 1, "PX", mark_ms).err
-  return is_ours and (refusal or 1) or 0
+  if is_ours and refusal then
+    answer = refusal
+  end
 end
-return is_ours and 1 or 0
+for _, key in ipairs({record, retry_record}) do
+  local is_added, failure = pcall(successes().add, key, cjson.decode(success), record_ms)
+  if not is_added then
+    return {answer, type(failure) == "table" and failure.err or tostring(failure)}
+  end
+end
+return answer

@@ -4,6 +4,8 @@
 -- due, and earlier, a JSON list of the runs before it. Most calls succeed only once, and without
 -- such a long field Redis stores a hash in a fraction of the memory.
 --
+-- USES  ttl
+-- CONST MOST_SUCCESSES
 -- LAZY
 
 -- The runs in a record, the last one first.
@@ -19,6 +21,28 @@ local function read_all(key)
     fencing_token = values[5], due_us = values[6],
   })
   return runs
+end
+
+-- Add a run, unless the record has it. Its fencing token is "0" if only its result is known.
+local function add(key, new, lives_ms)
+  local runs = read_all(key)
+  for _, run in ipairs(runs) do
+    local may_be_same_run = new.fencing_token == "0" or run.since_us == new.since_us
+    if run.task_id == new.task_id and may_be_same_run then
+      return
+    end
+  end
+  redis.call("HSET", key, "owner_token", "",
+    "task_id", new.task_id, "worker", new.worker, "pid", new.pid, "since_us", new.since_us,
+    "fencing_token", new.fencing_token, "due_us", new.due_us)
+  if runs[1] then
+    runs[MOST_SUCCESSES] = nil
+    redis.call("HSET", key, "earlier", cjson.encode(runs))
+  end
+  local failure = set_ttl(key, lives_ms)
+  if failure then
+    error(failure.err, 0)
+  end
 end
 
 -- The run whose success makes a call a duplicate, or nil: see Window in stores/data.py.

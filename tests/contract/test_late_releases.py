@@ -1,0 +1,148 @@
+"""A success and a release survive a short outage of Redis, however the lock was held (R15)."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing, suppress
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+
+from box_office import BoxOffice
+from celery_singleton_lock import StoreError
+from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.locking.stores.redis import RedisStore
+from manual_recipes import RECIPES
+from patience import patient
+from redis_server import RedisServer
+from scope_fleet import dies, dies_once_it_is_stored
+from waiting import LOCK_TTL, wait_until
+
+
+@pytest.fixture
+def server():
+    with RedisServer("--appendonly", "yes") as server:
+        yield server
+
+
+@pytest.fixture
+def office(server):
+    with (
+        closing(RedisStore.from_url(patient(server.url()))) as store,
+        closing(BoxOffice(store, lock_ttl=LOCK_TTL, **RECIPES["order"])) as office,
+    ):
+        yield office
+
+
+def order(office, *script):
+    office.script = list(script)
+    office.buy.delay("gig", "Bob's")
+    return office.run()
+
+
+def is_repeat_skipped(office):
+    office.ran.clear()
+    order(office)
+    assert not office.queued()
+    return not office.ran
+
+
+def it_returns(office, outage):
+    order(office, lambda task: outage())
+
+
+def its_retry_with_other_arguments_returns(office, outage):
+    order(office, lambda task: task.retry(("gig", "other")), lambda task: outage())
+    office.run()
+
+
+def it_has_released_early(office, outage):
+    order(office, lambda task: (task.lease.release(), outage()))
+
+
+def it_runs_in_its_callers_lock(office, outage):
+    office.script = [lambda task: outage()]
+    with office.buy.lock("gig", 0):
+        office.buy.apply(("gig", "Bob's"))
+
+
+def it_is_killed(office, outage, death=dies):
+    request = order(office, death)
+    outage()
+    office.report_death(request)
+
+
+def it_fails(office, outage):
+    order(office, lambda task: (outage(), 1 / 0))
+
+
+def a_coroutine_has_the_lock(office, outage):
+    async def hold():
+        async with office.buy.lock("gig", 0):
+            outage()
+
+    asyncio.run(hold())
+
+
+def its_publish_fails(office, outage):
+    def fail(*args, **kwargs):
+        outage()
+        raise ConnectionError
+
+    with patch.object(office.app, "send_task", fail), suppress(ConnectionError):
+        office.buy.delay("gig", "Bob's")
+
+
+@pytest.mark.parametrize(
+    ("ending", "has_succeeded"),
+    [
+        (it_returns, True),
+        (its_retry_with_other_arguments_returns, True),
+        (it_has_released_early, True),
+        (it_runs_in_its_callers_lock, True),
+        (partial(it_is_killed, death=dies_once_it_is_stored), True),
+        (it_is_killed, False),
+        (it_fails, False),
+        (a_coroutine_has_the_lock, False),
+        (its_publish_fails, False),
+    ],
+)
+def test_what_redis_has_missed_is_sent_when_it_is_back(office, server, ending, has_succeeded):
+    ending(office, server.kill)
+    with pytest.raises(StoreError):
+        office.buy.holder("gig", 0)
+
+    server.restart()
+
+    wait_until(lambda: not AppLocks.of(office.app).hangs._awaited, "no retry is left")
+    assert office.buy.holder("gig", 0) is None
+    if has_succeeded:
+        assert is_repeat_skipped(office)
+    else:
+        assert office.call_keys() == []
+
+
+def test_a_success_and_its_release_are_one_command(office, server):
+    office.buy.apply(("gig", "so that Redis has the scripts"))
+    with server.client() as client:
+        order(office, lambda task: client.config_resetstat())
+
+        assert client.info("commandstats")["cmdstat_evalsha"]["calls"] == 1
+    assert is_repeat_skipped(office)
+
+
+def test_a_success_is_recorded_although_redis_is_full(office, server):
+    with server.client() as client:
+        order(office, lambda task: client.config_set("maxmemory", 1))
+        client.config_set("maxmemory", 0)
+
+    assert is_repeat_skipped(office)
+
+
+def test_the_lock_is_released_although_redis_refuses_the_record(office, server, caplog):
+    with server.client() as client:
+        order(office, lambda task: client.execute_command("ACL", "SETUSER", "default", "-hset"))
+
+    assert office.buy.holder("gig", 0) is None
+    assert "a duplicate of a call that has succeeded may run" in caplog.text
