@@ -42,7 +42,48 @@ def broker_url(broker, private_server):
 
 
 @pytest.fixture
-def open_shop(request, broker_url, private_server, tmp_path_factory, monkeypatch):
+def stack(broker_url, private_server):
+    """What has to end before the servers do."""
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def import_shop(stack, monkeypatch):
+    """Makes a module of the text of a ``shop.py``."""
+    # The manual's app would become the current one, and give its tasks to all later apps.
+    monkeypatch.setattr(_state._tls, "current_app", None)
+    monkeypatch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))
+
+    def import_shop(text):
+        shop = ModuleType("shop")
+        shop.text = text
+        exec(text, vars(shop))
+        stack.callback(close_app, shop.app)
+        return shop
+
+    return import_shop
+
+
+@pytest.fixture
+def launch_worker(request, stack, tmp_path_factory):
+    """Starts a worker for such a module, and does not wait for it."""
+
+    def launch_worker(shop, name, queues, **options):
+        folder = tmp_path_factory.mktemp(name)
+        (folder / "shop.py").write_text(shop.text, "utf-8")
+        settings = {"task_default_queue": queues}
+        process = LocalWorker(folder, settings, name, app_module="shop", **options)
+        stack.callback(process.teardown)
+        worker = LocalWorkerNode(process, shop.app)
+        request.node.stash.setdefault(WORKERS, []).append(worker)
+        return worker
+
+    return launch_worker
+
+
+@pytest.fixture
+def open_shop(broker_url, private_server, import_shop, launch_worker):
     """Starts two workers with a page's tasks and the user's own code, and returns that module."""
     settings = {
         "broker_url": broker_url,
@@ -53,24 +94,12 @@ def open_shop(request, broker_url, private_server, tmp_path_factory, monkeypatch
         "singleton_lock_ttl": LOCK_TTL,
         "database_url": private_server.url(2),
     }
-    # The manual's app would become the current one, and give its tasks to all later apps.
-    monkeypatch.setattr(_state._tls, "current_app", None)
-    monkeypatch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))
 
     def open_shop(page, own_code):
-        text = f"{shop_of(page)}\napp.conf.update({settings!r})\n{own_code}"
-        shop = ModuleType("shop")
-        exec(text, vars(shop))
-        stack.callback(close_app, shop.app)
-        workers = request.node.stash.setdefault(WORKERS, [])
-        for name in ("one", "other"):
-            folder = tmp_path_factory.mktemp(name)
-            (folder / "shop.py").write_text(text, "utf-8")
-            process = LocalWorker(folder, settings, name, app_module="shop")
-            stack.callback(process.teardown)
-            workers.append(LocalWorkerNode(process, shop.app))
+        shop = import_shop(f"{shop_of(page)}\napp.conf.update({settings!r})\n{own_code}")
+        queue = settings["task_default_queue"]
+        workers = [launch_worker(shop, name, queue) for name in ("one", "other")]
         assert all(worker.ready() for worker in workers)
         return shop
 
-    with ExitStack() as stack:
-        yield open_shop
+    return open_shop

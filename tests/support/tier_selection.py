@@ -23,6 +23,7 @@ NIGHTLY_PARTS = (
     "browser",
     "tenants",
     "schedulers",
+    "mishaps",
     "model",
     "slow",
 )

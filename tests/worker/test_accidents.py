@@ -57,6 +57,22 @@ POLICIES = Scenario(
     longest_idle=30,  # the messages of a dead worker have come again by then
 )
 
+# --- the manual's recipes, where nothing but the package brings a message back within the hour ---
+
+RECIPES = Scenario(
+    w.RECIPES,
+    [
+        *(a.a_worker_is_killed, a.a_worker_is_killed, a.a_worker_stops, a.a_worker_freezes),
+        *(a.a_body_is_killed, a.any_child_is_killed, a.the_first_order_of_a_sale_is_lost),
+        *(a.the_store_freezes, a.the_store_is_down_and_keeps_its_data, a.the_broker_restarts),
+    ],
+    before_each=[a.runs_go_on, a.a_moment_passes],
+    after_each=[a.the_calls_under_way_end],
+    store="server with default timeouts",
+    visibility_timeout=3600,
+    longest_standstill=2 * w.DEFAULT_TTL,
+)
+
 # --- kills in quick succession ---
 
 KILLS = Scenario(
@@ -204,6 +220,7 @@ DEPLOY_ON_DECK = Scenario(
 SCENARIOS = [
     row(None, "deploy", DEPLOY, stops_workers),
     row("accidents", "policies", POLICIES, stops_workers),
+    *(row("accidents", "recipes", RECIPES, stops_workers, broker=broker) for broker in BROKERS[:2]),
     row("accidents", "many_locks", KILLS, last=[a.a_run_outlasts_the_ttl]),
     row("accidents", "updates", KILLS, workload=w.UPDATES, last=[a.calls_give_way_to_newer_ones]),
     row("accidents", "deck", DECK, stops_workers),

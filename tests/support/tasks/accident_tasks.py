@@ -90,6 +90,10 @@ WAYS: dict[str, dict[str, Any]] = {
     "rerun_retried": {"on_conflict": "rerun", "attempts": 2},
     "join_retried": {"on_conflict": "join", "attempts": 2},
     "once_retried": {**_ONCE, **_WAIT, "attempts": 2},
+    # The manual's recipes, with "once_or_skip" for unique tasks.
+    "order": {**_ONCE, **_WAIT, "lock_duplicate_window": "1h"},
+    "webhook": {**_WAIT, "lock_duplicate_window": "3d"},
+    "periodic": {"on_conflict": "skip", "lock_duplicate_window": 0.4},
     # Without results, only the package keeps a copy of a message from running.
     "long_line": {**_WAIT, "lock_limit": 3, "ignore_result": True},
     "whole_line": {**_WAIT, "lock_name": "accident.long_line", "lock_ttl": LONGEST_HOLD},

@@ -83,6 +83,12 @@ def runs_go_on_deck(it: Experiment) -> None:
     )
 
 
+def the_calls_under_way_end(it: Experiment) -> None:
+    """So that no call has two mishaps: after a second one, it may take an hour."""
+    calls = set(it.unfinished)
+    it.work_until(lambda: calls.isdisjoint(it.unfinished), "the calls of the accident have ended")
+
+
 def a_run_outlasts_the_ttl(it: Experiment) -> None:
     it.work_until(
         lambda: any(run.is_done and run.end - run.start > SHORT_TTL for run in it.runs()),
@@ -326,6 +332,14 @@ def the_store_fails_over(it: Experiment) -> None:
 
 
 # --- the broker ---
+
+
+def the_first_order_of_a_sale_is_lost(it: Experiment) -> None:
+    lock = it.new_lock("order", 0.05)
+    task = it.fleet.app.tasks[name_of("order")]
+    task.apply_async((lock.label, lock.seconds), queue=f"{it.fleet.queue}.unread")
+    for _ in range(5):
+        it.call(lock)
 
 
 def the_broker_restarts(it: Experiment) -> None:

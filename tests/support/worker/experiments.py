@@ -91,6 +91,8 @@ class Scenario(NamedTuple):
             goes on. Without it, the runner requeues all messages whenever a worker has died.
         earlier: The release that steps deploy beside the current tree.
         longest_idle: Seconds for which a lock may be free although calls wait for it.
+        longest_standstill: Seconds for which no body of a lock may run although its calls have no
+            outcome, whoever has the lock. Outages and the restarts of workers count too.
         excused: The invariants that do not hold.
     """
 
@@ -106,6 +108,7 @@ class Scenario(NamedTuple):
     visibility_timeout: float | None = None
     earlier: Release | None = None
     longest_idle: float | None = None
+    longest_standstill: float | None = None
     excused: Sequence[Callable[..., Any]] = ()
 
 
@@ -138,6 +141,7 @@ class Call:
         is_newest: Whether it has to run because no newer call came before it had ended.
         is_last: Whether it was made after all others had ended.
         is_revoked: Whether an operator has revoked it, perhaps too late.
+        ended: When its outcome was seen.
         successor: The task id of its latest successor, whose outcome counts as its own.
     """
 
@@ -150,6 +154,7 @@ class Call:
     is_newest: bool = False
     is_last: bool = False
     is_revoked: bool = False
+    ended: float = math.inf
     successor: str = ""
 
 
@@ -265,6 +270,7 @@ class Experiment:
             if rabbitmq
             else RedisQueue(fleet, stack, self._must_have_a_message)
         )
+        self.queue.relies_on_entries = bool(scenario.longest_standstill)
         self.caller = Caller(fleet.app)
         self.callers: list[Any] = [self.caller]
         self.workers: list[CeleryTestWorker] = []
@@ -341,6 +347,8 @@ class Experiment:
         """
         way, number = way or lock.way, len(self.calls) + 1
         is_new = is_new or WAYS[way].get("on_conflict") in NEWEST_WINS
+        if way in ("order", "webhook") or (way == "periodic" and not self.load):
+            is_new = True  # or the window would skip it
         args = [lock.label, lock.seconds, number * is_new]
         if (canvas := WAYS[way].get("canvas")) == "random":
             canvas = RandomCanvas.of(10_000 * self.given.seed + number).text
@@ -405,6 +413,7 @@ class Experiment:
                 call.successor = meta["result"]
             elif meta.get("status") in states.READY_STATES:
                 call.state, call.result = meta["status"], meta["result"]
+                call.ended = time.monotonic()
                 del self.unfinished[call.task_id]
 
     def _read_notes(self) -> None:

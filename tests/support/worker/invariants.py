@@ -282,6 +282,22 @@ def no_free_lock_keeps_calls_waiting(it: Experiment) -> Found:
     yield from (idle for idle in it.longest_idle.items() if idle[1] >= it.scenario.longest_idle)
 
 
+@invariant
+def no_lock_with_waiting_calls_stands_still(it: Experiment) -> Found:
+    """By what callers see, because a reserved lock is not free, and yet nothing runs (R15)."""
+    if not it.scenario.longest_standstill:
+        return
+    for lock in it.locks:
+        runs = it.runs(lock)
+        calls = [call for call in it.calls if call.lock is lock]
+        ends = [it.began, *(run.end for run in runs)]
+        starts = [*(run.start for run in runs), time.monotonic()]
+        for since, until in zip(ends, starts, strict=True):
+            seconds = max(min(until, call.ended) - max(since, call.published) for call in calls)
+            if seconds >= it.scenario.longest_standstill:
+                yield f"{lock} was idle for {seconds:.0f} s from {since - it.began:.0f} s on"
+
+
 # --- calls ---
 
 

@@ -15,6 +15,7 @@ import psutil
 from psutil import Process
 from pytest_celery import CeleryTestWorker
 
+from lapsing import LIST
 from rabbitmq_server import RabbitmqServer
 from waiting import wait_until
 from worker_fleet import Fleet
@@ -70,6 +71,9 @@ class RedisQueue:
         stack: Closes the connections.
         unfinished: Returns the task ids of the calls that must have a message.
     """
+
+    #: Whether to also let the milliseconds pass in which a worker has yet to list a new message.
+    relies_on_entries = False
 
     def __init__(self, fleet: Fleet, stack: ExitStack, unfinished: Callable[[], set[str]]) -> None:
         self._queue, self._server, self._unfinished = fleet.queue, fleet.broker_server, unfinished
@@ -151,6 +155,10 @@ class RedisQueue:
         messages = [*queued, *hidden, *(entry[0] for entry in delivered)]
         if self._unfinished() - {message["headers"]["id"] for message in messages}:
             return False
+        if self.relies_on_entries:
+            tags = self._client.zdiff(["unacked_index", LIST])
+            if not all(tag.startswith("backlog:") for tag in tags):
+                return False
         for client_id in ids:
             self._client.client_kill_filter(_id=client_id)
         return True

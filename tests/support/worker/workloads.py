@@ -12,6 +12,7 @@ from worker_fleet import NO_REMOTE_CONTROL
 
 #: Seconds of a body whose lease has to be renewed.
 BEYOND_TTL = 1.3 * SHORT_TTL
+DEFAULT_TTL = 30.0
 
 
 class Stream(NamedTuple):
@@ -104,6 +105,17 @@ RATES = Workload(
     NO_REMOTE_CONTROL,
 )
 WORKFLOWS = Workload((Stream("workflow", 2, (0.1,), locks=4),))
+#: The manual's recipes, with the default TTL. The locks of the small sales are often free.
+RECIPES = Workload(
+    (
+        Stream("order", 20, (0.05,)),
+        Stream("order", 1, (0.2,), locks=2),
+        Stream("webhook", 2, (0.3,), locks=2),
+        Stream("once_or_skip", 2, (0.5,)),
+        Stream("periodic", 2, (0.2,)),
+    ),
+    {"singleton_lock_ttl": DEFAULT_TTL},
+)
 #: Features that meet on one lock. Lines are so short that a few calls already form a backlog.
 FEATURES = Workload(
     (

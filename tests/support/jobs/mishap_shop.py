@@ -1,0 +1,95 @@
+"""The ``shop.py`` of the table of mishaps. Its gates and notes are files, to outlast any Redis.
+
+A header says where a call has to stop, because an argument would make it differ from its repeats.
+"""
+
+import fcntl
+import time
+from pathlib import Path
+
+from celery import Celery, bootsteps
+from celery.signals import before_task_publish, task_success, worker_process_init
+
+from celery_singleton_lock import SingletonTask
+
+app = Celery("shop")
+
+
+def note(name, text=""):
+    with Path(app.conf.folder, name).open("a") as file:
+        file.write(f"{text}\n")
+
+
+def notes(name):
+    path = Path(app.conf.folder, name)
+    return path.read_text().splitlines() if path.exists() else []
+
+
+def wait_at_gate(name, task_id):
+    note(f"{name} at the gate", task_id)
+    while not notes("open"):
+        time.sleep(0.02)
+
+
+def work(self, event, who):
+    stop = self.request.get("stop")
+    with Path(app.conf.folder, f"{self.name} runs").open("a") as running:
+        try:
+            fcntl.flock(running, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a kill frees it too
+        except BlockingIOError:
+            note("overlaps", self.name)
+        if stop == "running":
+            wait_at_gate(self.name, self.request.id)
+        if stop == "retry" and not self.request.retries:
+            raise self.retry(countdown=app.conf.retry_delay)
+        note(f"{self.name} has served", who)
+
+
+def stop_before_release(sender, **_):
+    if sender.request.get("stop") == "finished":
+        wait_at_gate(sender.name, sender.request.id)
+
+
+def stop_before_publish(sender, headers, **_):
+    if headers.get("stop") == "inside delay()" and not notes("open"):
+        wait_at_gate(sender, headers["id"])
+
+
+@worker_process_init.connect
+def connect_gates(**_):
+    task_success.connect(stop_before_release)
+    before_task_publish.connect(stop_before_publish)
+
+
+@app.task(ignore_result=True)
+def export():
+    """Keeps a pool process busy."""
+    wait_at_gate("export", "")
+
+
+@app.task(ignore_result=True)
+def view(name):
+    """Stands for a web process."""
+    try:
+        app.tasks[name].apply_async(("concert", "this"), headers={"stop": "inside delay()"})
+    except Exception:
+        note(f"{name} has raised")
+        raise
+
+
+class ExitWithoutBroker(bootsteps.Step):
+    """Ends the worker just after it has closed a lost connection, as a bug in Celery could."""
+
+    def __init__(self, consumer, **_):
+        consumer.on_close = self.fail
+
+    def fail(self):
+        raise RuntimeError("the test ends this worker")
+
+
+def set_up(settings, recipes):
+    app.conf.update(settings)
+    if settings.get("exits_without_broker"):
+        app.steps["consumer"].add(ExitWithoutBroker)
+    for name, options in recipes.items():
+        app.task(work, name=name, base=SingletonTask, bind=True, **options)
