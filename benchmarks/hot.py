@@ -32,6 +32,7 @@ WORKERS, SLOTS = 2, 2
 TICKETS = 10
 #: Seconds until all orders of a sale have passed.
 LONGEST = 300.0
+ONLY_LOCKS = {name: name for name in ("ours", "redis_py_lock", "python_redis_lock")}
 
 
 class Scene(NamedTuple):
@@ -43,6 +44,7 @@ class Scene(NamedTuple):
         round_trip: Seconds from the workers to each server and back.
         body: Seconds that an order takes.
         is_live: Whether the workers run while the orders are published, and unrelated tasks follow.
+        tasks: Each contender, and the name of its task.
     """
 
     title: str
@@ -52,6 +54,7 @@ class Scene(NamedTuple):
     has_rabbitmq: bool = False
     stores_results: bool = False
     is_live: bool = False
+    tasks: Mapping[str, str] = ONLY_LOCKS
 
 
 SCENES = (
@@ -59,6 +62,12 @@ SCENES = (
     Scene("the same with RabbitMQ as the broker", 0.73, has_rabbitmq=True),
     Scene("the same on Redis, with stored results", 0.53, stores_results=True),
     Scene("the same without results, among other tasks", None, is_live=True),
+    Scene(
+        "the README's recipe with stored results, beside a lock that remembers finished orders",
+        0.92,
+        stores_results=True,
+        tasks={"ours": "recipe", "python_redis_lock": "remembering"},
+    ),
     Scene("empty orders, on loopback", 0.55, round_trip=0.0, body=0.0),
 )
 
@@ -81,12 +90,16 @@ class Sale(NamedTuple):
 
 def measure(locks: RedisServer, effort: Effort) -> Section:
     """All contenders side by side, in one scene after the other."""
-    names, absent = ["ours", "redis_py_lock", "python_redis_lock"], {}
+    absent = {}
     if not find_spec("redis_lock"):
-        absent[NAMES[names.pop()]] = "It is not installed."
+        absent[NAMES["python_redis_lock"]] = "It is not installed."
     tables, figures, ours = [], [], []
     for scene in SCENES:
         title = f"One hot lock: {scene.title}"
+        names = [name for name in scene.tasks if NAMES[name] not in absent]
+        if names == ["ours"]:
+            tables.append(Table(title, COLUMNS, {}, absent=absent))
+            continue
         try:
             sales = _rounds(scene, locks, names, effort)
         except RabbitmqServerNotFound as error:
@@ -114,6 +127,7 @@ def _rounds(
         os.environ[hot.RESULTS] = os.environ[hot.BROKER] if scene.stores_results else ""
         notes = stack.enter_context(locks.client())
         app = hot.new_app(broker_url)
+        app.conf.singleton_store_url = locks.url()  # where its calls are reserved
         fleet = stack.enter_context(Fleet(app, "hot"))
         for number in range(WORKERS):
             fleet.start_worker(f"worker{number}", SLOTS, hot.QUEUE, loglevel="INFO")
@@ -122,7 +136,8 @@ def _rounds(
         count = effort.orders // 4 if scene.body else effort.orders
         for name in in_turn(f"hot, {scene.title}", names, min(effort.rounds, 5)):
             is_warm = bool(sales[name])
-            sales[name].append(_sale(app.tasks[name], notes, count if is_warm else 100, scene))
+            task = app.tasks[scene.tasks[name]]
+            sales[name].append(_sale(task, notes, count if is_warm else 100, scene))
             log(f"  {name}: {sales[name][-1].rate:.0f} a second")
     return {name: found[1:] for name, found in sales.items()}
 

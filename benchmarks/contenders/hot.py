@@ -1,4 +1,4 @@
-"""Orders for one product, which must not overlap: the same body under three locks."""
+"""Orders for one product, which must not overlap: the same body under several locks."""
 
 from __future__ import annotations
 
@@ -56,6 +56,17 @@ def python_redis_lock(sku: str, number: int, seconds: float) -> None:
         ours(sku, number, seconds)
 
 
+def remembering(sku: str, number: int, seconds: float) -> None:
+    """The job of the README's recipe in the body: an order that has finished does not run again."""
+    from redis_lock import Lock
+
+    done = f"done:{sku}:{number}"
+    with Lock(_client, sku, expire=30):
+        if not _client.exists(done):
+            ours(sku, number, seconds)
+            _client.set(done, 1, ex=3600)
+
+
 def new_app(broker_url: str, results_url: str | None = None) -> Any:
     """The app of one broker. Its tasks have the names of the contenders."""
     app = Celery(__name__, broker=broker_url, backend=results_url, set_as_current=False)
@@ -63,7 +74,13 @@ def new_app(broker_url: str, results_url: str | None = None) -> Any:
     app.conf.singleton_store_url = _store_url
     options = {"base": SingletonTask, "on_conflict": "wait", "lock_args": "sku"}
     app.task(ours, name="ours", shared=False, **options)
-    for body in redis_py_lock, python_redis_lock, unrelated:
+    recipe = {
+        "lock_scope": "one_in_total",
+        "lock_duplicate_window": "1h",
+        "reject_on_worker_lost": True,
+    }
+    app.task(ours, name="recipe", shared=False, **options, **recipe)
+    for body in redis_py_lock, python_redis_lock, remembering, unrelated:
         app.task(body, name=body.__name__, shared=False)
     return app
 
