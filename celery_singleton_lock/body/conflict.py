@@ -20,9 +20,8 @@ from ..callers.outcomes import fail_downstream, prepare_skip
 from ..callers.result_backend import is_finished, result_readers
 from ..callers.results import DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
-from ..locking.keys import lock_of_call
 from ..locking.stores.base import DUE_FOR, Acquisition, Place, limit_in
-from ..messages.headers import RESERVED, Waiting, read_reserved_keys
+from ..messages.headers import RESERVED, Waiting
 from ..options.lock_options import longest_wait
 from ..options.policies import (
     POLICIES,
@@ -39,6 +38,7 @@ from ..options.policies import (
 )
 from ..state import StateKey
 from .conflict_log import log_conflict
+from .late_calls import may_take_reservation, take_reservation
 from .paused import first_equal_call
 from .requeue import requeue
 from .run import Run
@@ -127,8 +127,8 @@ class ConflictHandler:
         """
         if answer.is_paused and (first := first_equal_call(self._run, answer.holder.ttl_left or 0)):
             self.end_as_duplicate_of(first)
-        if self._may_take_reservation(answer):
-            answer = self._take_reservation(answer)
+        if may_take_reservation(self._run, answer):
+            answer = take_reservation(self._run, answer)
         answer = self._wait_for_finished_holder(answer)
         if self._run.waiting.is_only_delayed_by_outage and not answer.is_acquired:
             self._deduplicate_after_outage(answer)
@@ -155,30 +155,6 @@ class ConflictHandler:
         outcome = self._policy.decide(conflict)
         self._call_outcome_hook(conflict, outcome)  # never True for an outcome that ends the run
         self._skip_or_fail(conflict, outcome)
-
-    def _may_take_reservation(self, answer: Acquisition) -> bool:
-        """Whether ``delay()`` has let this call through, and the one in its way is only queued.
-
-        As a rule, this run's own reservation has expired in a long queue. That will happen to the
-        newer call too, so if each gave way to the next, none would ever run.
-        """
-        run = self._run
-        if not answer.is_holder_queued or answer.holder.fencing_token:
-            return False
-        keys = read_reserved_keys(run.headers)
-        if len(keys) != 1:
-            return False  # with two, the caller has had no answer from the store
-        has_own_key = lock_of_call(keys[0]) == run.key
-        would_be_dropped = has_own_key and self._policy.drops_duplicates
-        return keys[0] == run.key or would_be_dropped
-
-    def _take_reservation(self, answer: Acquisition) -> Acquisition:
-        """Join the line before freeing the lock, or yet another caller could reserve it first."""
-        run = self._run
-        place = (answer.place or Place())._replace(due_in=None)
-        acquire(run, place)
-        run.locks.cancel(run.key, answer.holder.task_id, run.options.lock_min_hold_from_start)
-        return acquire(run, place)
 
     def _deduplicate_after_outage(self, answer: Acquisition) -> None:
         """Keep the equal calls that have piled up in an outage from running one after the other.

@@ -271,6 +271,11 @@ def first_call_key(key: str, digest: str) -> str:
     return f"{sibling_key(key, 'first')}:{digest}"
 
 
+def displaced_key(key: str, task_id: str) -> str:
+    """Where the reservation of this lock goes if an older call takes it from that task id."""
+    return f"{sibling_key(key, 'displaced')}:{task_id}"
+
+
 def success_key(key: str, digest: str) -> str:
     """The key under which the successes of a call with this lock are recorded."""
     return f"{sibling_key(key, 'succeeded')}:{digest}"

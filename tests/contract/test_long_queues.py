@@ -52,6 +52,18 @@ def test_nor_does_one_that_had_reserved_its_own_key(office, has_newer_its_own_ke
     assert older.successful()
 
 
+def test_the_queue_has_one_call_again_once_it_is_short(office):
+    send_and_let_expire(office)
+    lengths = []
+
+    for _ in range(5):
+        office.buy.delay("gig", "Bob's")
+        lengths.append(office.queued())
+        office.run()
+
+    assert lengths == [2, 2, 1, 1, 1]
+
+
 def test_no_third_caller_gets_in_between(office):
     older = send_and_let_expire(office)
     office.buy.delay("gig", "Bob's")

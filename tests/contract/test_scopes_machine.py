@@ -90,6 +90,8 @@ class ScopeMachine(RuleBasedStateMachine):
         self.waiting: Slot | None = None
         #: The call's own key, which is reserved if the other one is taken.
         self.own: Slot | None = None
+        #: Task id → the tick until which it had a reservation that an older call has taken.
+        self.displaced: dict[str, int] = {}
 
     # publishing ----------------------------------------------------------------------------------
 
@@ -334,7 +336,9 @@ class ScopeMachine(RuleBasedStateMachine):
     def _take_reservation(self, delivery):
         """A call that was reserved does not give way to one that is only queued."""
         is_anothers = self.lock and self.lock.is_new and self.lock.task_id != delivery.task_id
-        if is_anothers and (delivery.is_reserved or delivery.has_own_key):
+        is_on_time = self.displaced.get(delivery.task_id, 0) > self.fleet.now
+        if is_anothers and not is_on_time and (delivery.is_reserved or delivery.has_own_key):
+            self.displaced[self.lock.task_id] = self.lock.until
             self.lock = None
 
     def _free_own_key(self, delivery):
