@@ -296,7 +296,7 @@ class Lock:
             release()
         except StoreError as reason:
             logger.warning(
-                "%s. Could not release %s, so it will expire after its TTL unless a retry succeeds",
+                "%s. Could not release %s, so it will expire after its TTL unless Redis recovers",
                 reason,
                 self.key,
                 extra=_log_fields(self.key),

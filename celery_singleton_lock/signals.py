@@ -86,7 +86,7 @@ class OutageEvent:
 #: A task has acquired its lock, and its code starts now. One of the next two signals follows,
 #: unless the whole worker is killed, or its process is and the lock expires before Celery notices.
 lock_acquired = Signal(name="lock_acquired", providing_args={"event"})
-#: A task has released its lock. If the lock store was down at that moment, the lock expires.
+#: A task has released its lock. If the lock store was down at that moment, that is retried.
 lock_released = Signal(name="lock_released", providing_args={"event"})
 #: A task has lost its lock while it is still running. This is usually sent from the thread that
 #: renews locks.

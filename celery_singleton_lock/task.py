@@ -128,7 +128,7 @@ class SingletonTask(CeleryTask):
     #: Default: 0.
     lock_min_hold_from_start: ClassVar[float | timedelta | str | None] = None
     #: ``"hold"`` keeps the lock between a run and its retry. Default: ``singleton_lock_on_retry``,
-    #: ``"release"``.
+    #: ``"release"``. A task for orders keeps its lock unless it says ``"release"`` itself.
     lock_on_retry: ClassVar[Literal["release", "hold"] | Enum | None] = None  # type: ignore[assignment]
     #: Seconds after a message is due at which it is considered lost, so that its lock stops waiting
     #: for it. Default: ``singleton_lock_reservation_ttl``, or 3600.

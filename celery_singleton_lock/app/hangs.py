@@ -7,13 +7,14 @@ them. The same thread sends each release again that has got no answer (R15).
 
 from __future__ import annotations
 
+import atexit
 import os
 import threading
 import time
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
-from celery.signals import worker_process_shutdown, worker_shutdown
+from celery.signals import worker_process_shutdown
 
 from ..errors import NO_ANSWER, StoreError
 from ..escaping import get_logger
@@ -31,7 +32,7 @@ PROBE_INTERVAL = 0.5
 #: Seconds for which a server still counts as hanging if a probe is overdue. The process that sent
 #: it may have exited.
 GRACE = 10.0
-#: Seconds for which a worker's process puts off its exit while it has retries left.
+#: Seconds for which a process puts off its exit while it has retries left.
 LONGEST_WAIT_AT_EXIT = 5.0
 
 Answer = TypeVar("Answer")
@@ -56,8 +57,8 @@ class Hangs:
         #: Each server that a thread of this process waits for → what to send when it answers.
         self._awaited: dict[str, list[_Retry]] = {}
         self._pid = os.getpid()
-        for signal in worker_process_shutdown, worker_shutdown:
-            signal.connect(self._wait_before_exit, dispatch_uid=id(self))
+        # A pool process exits without calling what atexit has registered.
+        worker_process_shutdown.connect(self._wait_before_exit, dispatch_uid=id(self))
 
     def call(self, key: str, operation: Callable[[], Answer]) -> Answer:
         """Return the result of ``operation``, which asks the store about this lock.
@@ -84,7 +85,7 @@ class Hangs:
         """Return the result of ``operation``. If that fails, a thread repeats it for ``seconds``.
 
         However long a server hangs, it gets one more try, because it then grants the locks that it
-        was asked for. With ``can_wait``, it gets none before, as in :meth:`call`.
+        was asked for. With ``can_wait``, the first try is left out while the server hangs.
 
         Raises:
             StoreError: The first try has failed, or was not made.
@@ -93,6 +94,8 @@ class Hangs:
             return self.call(key, operation) if can_wait else operation()
         except StoreError:
             self._wait_in_thread(key, _Retry(key, operation, time.monotonic() + seconds))
+            atexit.unregister(self._wait_before_exit)
+            atexit.register(self._wait_before_exit)
             raise
 
     def is_hanging(self, key: str) -> bool:
@@ -149,7 +152,7 @@ class Hangs:
                 retries.remove(retry)
 
     def _wait_before_exit(self, **_: object) -> None:
-        """The thread ends with its process, as after ``worker_max_tasks_per_child``."""
+        """The thread ends with its process, such as a script or a pool process that is replaced."""
         give_up_at = time.monotonic() + LONGEST_WAIT_AT_EXIT
         while os.getpid() == self._pid and time.monotonic() < give_up_at:
             if not any(self._awaited.copy().values()):

@@ -281,7 +281,7 @@ class AppLocks:
         except (StoreError, ValueError) as error:  # ValueError: a message named an invalid key
             logger.warning(
                 "%s. Could not cancel the reservation of task %s, so it will expire after its TTL "
-                "unless a retry succeeds",
+                "unless Redis recovers",
                 error,
                 task_id,
             )
@@ -297,10 +297,12 @@ class AppLocks:
 def _key_kinds(options: LockOptions) -> list[str]:
     """The kinds of keys that a task needs beside its locks. Any task can be paused: "first"."""
     queued = ["queued"] if options.lock_scope == "one_queued_one_running" else []
+    displaced = ["displaced"] if options.lock_scope == "one_in_total" else []
     succeeded = ["succeeded"] if options.lock_duplicate_window else []
     return [
         "first",
         *queued,
+        *displaced,
         *succeeded,
         *(kind for feature in options.hooks(Feature) for kind in feature.key_kinds),
     ]

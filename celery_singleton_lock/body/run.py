@@ -324,7 +324,7 @@ class Run:
             level = logging.WARNING if lease.fencing_token else logging.DEBUG
             logger.log(
                 level,
-                "%s. Could not release %s, so it will expire after its TTL unless a retry succeeds",
+                "%s. Could not release %s, so it will expire after its TTL unless Redis recovers",
                 error,
                 lease.key,
                 extra=self.fields,

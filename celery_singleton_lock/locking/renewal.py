@@ -311,7 +311,7 @@ class LeaseRenewer:
             cast(StoreLease, renewal.lease).release()  # a ChildLease is never abandoned
         except Exception as error:  # noqa: BLE001 -- this thread has to survive
             logger.warning(
-                "%s. Could not release %s, so it will expire after its TTL unless a retry succeeds",
+                "%s. Could not release %s, so it will expire after its TTL unless Redis recovers",
                 error,
                 renewal.lease.key,
             )

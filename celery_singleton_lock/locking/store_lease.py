@@ -90,6 +90,8 @@ class StoreLease(Lease):
     give_back: Callable[..., bool] | None = None
     retries: Retries | None = None
     success: Success | None = None
+    #: Whether the store may still have a promise that :meth:`hold` has failed to cancel.
+    _has_stale_promise = False
 
     def __init__(
         self,
@@ -384,7 +386,10 @@ class StoreLease(Lease):
         Raises:
             StoreError: The store did not answer.
         """
-        return self._store.hold(self.key, self._request.owner_token, seconds)
+        self._has_stale_promise = not seconds
+        is_ours = self._store.hold(self.key, self._request.owner_token, seconds)
+        self._has_stale_promise = False
+        return is_ours
 
     def release(self, has_succeeded: bool = False) -> bool:
         """Release the lock and leave its line. Does nothing if there is nothing to release.
@@ -428,6 +433,8 @@ class StoreLease(Lease):
 
     def _send_release(self, mark: Mark | None) -> bool:
         owner_token = self._request.owner_token
+        if self._has_stale_promise and not self.give_back:
+            self.hold(0.0)  # or the lock would wait for a retry that was never sent
         if self.success:
             store = cast(KnowsCalls, self._store)
             return store.record_and_release(self.success, self.key, owner_token, mark)

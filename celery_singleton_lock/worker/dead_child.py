@@ -118,7 +118,7 @@ def release_lock(request: BaseRequest, will_run_again: bool) -> None:
     except StoreError as error:
         logger.warning(
             "%s. Could not release the lock of task %s after its pool process exited, so it "
-            "will expire after its TTL unless a retry succeeds",
+            "will expire after its TTL unless Redis recovers",
             error,
             request.id,
             extra=log_fields(request.name, request.id, key),

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from contextlib import closing, suppress
 from functools import partial
+from subprocess import PIPE, Popen
 from unittest.mock import patch
 
 import pytest
@@ -85,13 +87,25 @@ def a_coroutine_has_the_lock(office, outage):
     asyncio.run(hold())
 
 
-def its_publish_fails(office, outage):
+def failing_publish(office, outage):
     def fail(*args, **kwargs):
         outage()
         raise ConnectionError
 
-    with patch.object(office.app, "send_task", fail), suppress(ConnectionError):
+    return patch.object(office.app, "send_task", fail)
+
+
+def its_publish_fails(office, outage):
+    with failing_publish(office, outage), suppress(ConnectionError):
         office.buy.delay("gig", "Bob's")
+
+
+def its_retry_cannot_be_published(office, outage):
+    def retry(task):
+        with failing_publish(office, outage):
+            task.retry()
+
+    order(office, retry)
 
 
 @pytest.mark.parametrize(
@@ -106,6 +120,7 @@ def its_publish_fails(office, outage):
         (it_fails, False),
         (a_coroutine_has_the_lock, False),
         (its_publish_fails, False),
+        (its_retry_cannot_be_published, False),
     ],
 )
 def test_what_redis_has_missed_is_sent_when_it_is_back(office, server, ending, has_succeeded):
@@ -121,6 +136,32 @@ def test_what_redis_has_missed_is_sent_when_it_is_back(office, server, ending, h
         assert is_repeat_skipped(office)
     else:
         assert office.call_keys() == []
+
+
+SCRIPT = """
+import sys
+from celery import Celery
+from celery_singleton_lock import lock
+from celery_singleton_lock.app import hangs
+
+hangs.LONGEST_WAIT_AT_EXIT = 120  # a busy machine may need long to start Redis
+with lock(Celery(changes={"singleton_store_url": sys.argv[1]}), "report"):
+    input("locked\\n")
+print("done", flush=True)
+"""
+
+
+def test_a_script_waits_for_its_release_before_it_exits(office, server):
+    command = sys.executable, "-c", SCRIPT, patient(server.url())
+    with Popen(command, stdin=PIPE, stdout=PIPE, text=True, bufsize=1) as script:
+        assert script.stdout.readline() == "locked\n"
+        server.kill()
+        script.stdin.write("\n")
+        assert script.stdout.readline() == "done\n"
+
+        server.restart()
+
+    assert list(office.store.statuses("singleton:")) == []
 
 
 def test_a_success_and_its_release_are_one_command(office, server):

@@ -12,7 +12,8 @@ worker renews its entries every few seconds. After its death nothing renews them
 worker has kombu restore the messages to their queues, as kombu does after the timeout.
 
 A thread writes the list, so that the consumer never waits for Redis. It does so once a second, by
-when most runs have started and need no entry. For a message that must not be late, it does at once.
+when most runs have started and need no entry. A message that is reserved or has ``acks_late`` is
+urgent, and is listed within 10 ms.
 
 An entry is a delivery tag, which stays the same when the message is delivered again. So an entry
 that a worker leaves behind, as after a lost connection, could take the message from the next
