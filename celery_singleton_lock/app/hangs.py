@@ -125,11 +125,13 @@ class Hangs:
         if not self._is_spared(key):
             time.sleep(PROBE_INTERVAL)  # the first try has only just failed
         while os.getpid() == self._pid:  # with eventlet, a forked child has a copy of this greenlet
-            seconds = self._seconds_to_fail(key)
-            if seconds >= SLOW:
+            asked_at = time.monotonic()
+            is_down = self._is_down(key)
+            seconds = time.monotonic() - asked_at
+            if is_down and seconds >= SLOW:
                 self._spare(key, seconds + GRACE)
             else:
-                self._send_retries(server)
+                self._send_retries(server, is_down)
                 with self._mutex:
                     self._spare(key, 0.0)
                     if not self._awaited[server]:
@@ -137,14 +139,18 @@ class Hangs:
                         return
             time.sleep(max(0.0, PROBE_INTERVAL - seconds))
 
-    def _send_retries(self, server: str) -> None:
+    def _send_retries(self, server: str, is_down: bool) -> None:
+        """A server that is down gets only last tries, so that its load does not grow with them."""
         with self._mutex:
             retries = self._awaited[server]
         for retry in retries.copy():
+            is_last_try = time.monotonic() >= retry.give_up_at
+            if is_down and not is_last_try:
+                continue
             try:
                 retry.operation()
             except Exception as error:  # noqa: BLE001 -- this thread has to survive
-                if time.monotonic() < retry.give_up_at:
+                if not is_last_try:
                     continue
                 line = "%s. Stopped retrying for %s, so a success or a release may be missing there"
                 logger.warning(line, error, retry.key)
@@ -159,17 +165,15 @@ class Hangs:
                 return
             time.sleep(0.05)
 
-    def _seconds_to_fail(self, key: str) -> float:
+    def _is_down(self, key: str) -> bool:
         """Probe with a renewal that changes nothing: like a lock, it needs the replicas too."""
-        asked_at = time.monotonic()
         try:
             self._store.renew(key, "nobody", 1.0)
         except StoreError as error:
-            if not error.is_refused:
-                return time.monotonic() - asked_at
+            return not error.is_refused
         except Exception as error:  # noqa: BLE001 -- this thread has to survive
             logger.debug("Could not probe the lock store: %r", error)
-        return 0.0
+        return False
 
     def _is_spared(self, key: str) -> bool:
         return bool(self._shared.status.hangs_until[bucket_of(key)] > time.monotonic())

@@ -124,3 +124,20 @@ def test_a_retry_ends_with_its_answer_or_its_time_and_holds_up_no_other(caplog):
 
     assert (hopeless.call_count, late.call_count) == (2, 3)
     assert caplog.text.count("Stopped retrying for {0}:lock") == 1
+
+
+def test_a_server_that_is_down_gets_only_probes_however_many_releases_wait():
+    store = Mock(renew=Mock(side_effect=StoreError("connection refused")))
+    one = Hangs(store, "", SharedMemory())
+    release = Mock(side_effect=StoreError("connection refused"))
+    for _ in range(100):
+        with pytest.raises(StoreError):
+            one.call_until_answered("{0}:lock", release, DEADLINE)
+
+    wait_until(lambda: store.renew.call_count >= 2, "it has probed twice")
+    assert release.call_count == 100
+
+    release.side_effect = None
+    store.renew.side_effect = None
+    wait_for_probes()
+    assert release.call_count == 200

@@ -14,6 +14,7 @@ import pytest
 import redis
 
 import worker_app
+from celery_singleton_lock.app.hangs import PROBE_INTERVAL
 from celery_singleton_lock.messages.headers import RESERVED
 from fault_proxy import FaultProxy
 from redis_server import RedisServer
@@ -217,6 +218,7 @@ def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
     labels = [new_label() for _ in range(6)]
     site.fail(FAULTS[fault])
     site.store.asked.clear()
+    began_at = time.monotonic()
     try:
         results = [
             task.apply_async((label,), queue=worker.worker_queue)
@@ -228,6 +230,7 @@ def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
 
         wait_until(lambda: requeues() >= 12, "each was requeued about twice")
         asked, ignored = len(site.store.asked), requeues()
+        probes = PROCESSES * (time.monotonic() - began_at) / PROBE_INTERVAL  # each is sent twice
         assert history.runs(*labels) == []
     finally:
         site.recover(FAULTS[fault])
@@ -240,7 +243,7 @@ def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
     assert 1 <= log().count(OUTAGE_WARNING) <= PROCESSES, "one warning per outage and process"
     assert 1 <= log().count("is available again") <= PROCESSES
     assert not re.findall("WARNING.* will expire after its TTL", log()), "no run had one"
-    assert asked <= 4 * (ignored + PROCESSES), "no busy loop"
+    assert asked <= 4 * (ignored + PROCESSES) + 2 * probes, "no busy loop"
 
 
 @SLOW
