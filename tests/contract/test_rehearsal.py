@@ -18,6 +18,7 @@ from store_commands import COMMANDS, PACKAGE
 KINDS = {
     **{kind: {} for kind in ("1", "check", "fencing", "line", "calls", "done", "first", "starts")},
     "queued": {"lock_scope": "one_queued_one_running"},
+    "displaced": {"lock_scope": "one_in_total"},
     "succeeded": {"lock_duplicate_window": 60},
     "newest": {"on_conflict": "rerun"},
     "instead": {"on_conflict": "join"},
