@@ -13,6 +13,7 @@ from functools import partial
 from traceback import clear_frames
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Union
 
+from celery import states
 from celery.exceptions import Ignore
 from celery.result import EagerResult
 from celery.signals import task_postrun
@@ -25,6 +26,7 @@ from .body.start import start
 from .body.started import store_started
 from .callers.outcomes import is_published_by_canvas
 from .callers.results import (
+    Answered,
     Interrupted,
     SingletonEagerResult,
     SingletonResult,
@@ -89,9 +91,16 @@ class SingletonTask(CeleryTask):
     #: finished. Default: ``"one_running"``.
     lock_scope: ClassVar[ScopeName | Enum | None] = None  # type: ignore[assignment]
     #: Once a call has succeeded, an equal call does not run if the two were due less than this many
-    #: seconds apart. It is skipped, or fails with ``on_conflict="fail"``. After a failure, an equal
-    #: call does run. Default: no window.
+    #: seconds apart. It fails with ``on_conflict="fail"``. Otherwise it gets the first call's
+    #: result with ``"one_in_total"``, or is skipped. After a failure, an equal call does run.
+    #: Default: no window.
     lock_duplicate_window: ClassVar[float | timedelta | str | None] = None
+    #: The arguments that say which calls of one lock are equal, written like ``lock_args``. None of
+    #: them may be ``None`` or empty. The work is done once, and each repeat gets its result.
+    #: Without ``lock_args``, there is one lock for each key. It changes the defaults to ``"wait"``,
+    #: ``"one_in_total"``, a window of a day, ``lock_on_retry="release"`` and a
+    #: ``lock_reservation_ttl`` of a minute. Default: no key, so all arguments are compared.
+    lock_idempotency_key: ClassVar[str | Sequence[str] | Callable[..., Any] | None] = None
     #: How many tasks may hold the same lock at once. If tasks with different limits share a lock,
     #: the smallest limit among them applies. Use ``math.inf`` to be limited only by ``lock_rate``.
     #: A callable receives the task's arguments and returns the limit. Default: 1.
@@ -128,7 +137,8 @@ class SingletonTask(CeleryTask):
     #: Default: 0.
     lock_min_hold_from_start: ClassVar[float | timedelta | str | None] = None
     #: ``"hold"`` keeps the lock between a run and its retry. Default: ``singleton_lock_on_retry``,
-    #: ``"release"``. A task for orders keeps its lock unless it says ``"release"`` itself.
+    #: ``"release"``. ``"one_in_total"`` keeps the lock, unless the task has ``"wait"`` and a
+    #: window, and says ``"release"`` itself or has a ``lock_idempotency_key``.
     lock_on_retry: ClassVar[Literal["release", "hold"] | Enum | None] = None  # type: ignore[assignment]
     #: Seconds after a message is due at which it is considered lost, so that its lock stops waiting
     #: for it. Default: ``singleton_lock_reservation_ttl``, or 3600.
@@ -236,7 +246,8 @@ class SingletonTask(CeleryTask):
 
         Raises:
             ConfigurationError: You passed a lock option, which cannot be set for a single call.
-            KeyDerivationError: An argument cannot be part of a lock key.
+            KeyDerivationError: An argument cannot be part of a lock key, or a part of the
+                ``lock_idempotency_key`` is ``None`` or empty.
             LockHeldError: The call is a duplicate, and ``on_conflict`` is "fail".
         """
         is_canvas_step = is_published_by_canvas(task_id, options)
@@ -283,10 +294,11 @@ class SingletonTask(CeleryTask):
         call = _given(
             {}, link=link, link_error=link_error, task_id=task_id, retries=retries, throw=throw
         )
+        timetable = TIMETABLE.get(self.app)  # only in a user's tests
         # Reading the property raises if the task's own options are wrong, so it comes first.
         if self._singleton_own_options and options:
             options = check_options(self, options)
-            if timetable := TIMETABLE.get(self.app):  # only in a user's tests
+            if timetable:
                 run = partial(SingletonTask.apply, self, args, kwargs)
                 message = {**options, **call}
                 if later := timetable.put_off(self, args or (), kwargs or {}, message, run):
@@ -297,11 +309,15 @@ class SingletonTask(CeleryTask):
         if isinstance(result.result, Skipped):
             is_raised = self.app.conf.task_eager_propagates if throw is None else throw
             result = skipped_result(result, is_raised)
+        elif isinstance(result.result, Answered):
+            result = EagerResult(result.id, result.result.result, states.SUCCESS)
         if type(result) is EagerResult:
             result.__class__ = SingletonEagerResult  # not a wrapper: copies and pickles keep it
         elif not isinstance(result, SingletonEagerResult):
             result.is_duplicate = False
             result.holder = None
+        if timetable:
+            timetable.record_result(self, options, result)
         return result
 
     def retry(

@@ -16,9 +16,9 @@ from functools import partial
 from typing import NamedTuple, NoReturn
 
 from ..app.overdue import warn_if_overdue
-from ..callers.outcomes import fail_downstream, prepare_skip
+from ..callers.outcomes import fail_downstream, prepare_answer, prepare_skip
 from ..callers.result_backend import is_finished, result_readers
-from ..callers.results import DuplicateTaskError, Skipped
+from ..callers.results import Answered, DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
 from ..locking.stores.base import DUE_FOR, Acquisition, Place, limit_in
 from ..messages.headers import RESERVED, Waiting
@@ -26,6 +26,7 @@ from ..options.lock_options import longest_wait
 from ..options.policies import (
     POLICIES,
     SHORTEST_DELAY,
+    AnswerRepeat,
     Block,
     Conflict,
     Fail,
@@ -524,7 +525,7 @@ class ConflictHandler:
         return isinstance(policy, ConflictHooks) and policy.on_outcome(self._run, conflict, outcome)
 
     def _skip_or_fail(self, conflict: Conflict, outcome: Outcome) -> NoReturn:
-        """Skip or fail the run: raise ``Skipped`` (Celery's ``Ignore``) or ``LockHeldError``.
+        """Skip or fail the run: raise a subclass of Celery's ``Ignore``, or ``LockHeldError``.
 
         Celery stores no result for an ignored task, so this does, or its callers would hang (R6).
         """
@@ -537,5 +538,7 @@ class ConflictHandler:
             if not run.is_eager:
                 fail_downstream(run.task, held)
             raise held
+        if isinstance(outcome, AnswerRepeat):
+            raise prepare_answer(run.task, Answered(message), outcome.value, run.is_result_ignored)
         error = DuplicateTaskError(message, conflict.holder)  # what the caller's .get() raises
         raise prepare_skip(run.task, Skipped(message), error, run.is_result_ignored)

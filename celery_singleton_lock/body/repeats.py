@@ -1,23 +1,39 @@
-"""A run's part in ``lock_duplicate_window``. :mod:`..messages.window` has the rest."""
+"""A run's part in duplicate windows and idempotency keys. :mod:`..messages.window` has the rest."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn, cast
 
-from ..callers.result_backend import has_succeeded
+from celery import states
+
+from ..callers.outcomes import fail_downstream
+from ..callers.result_backend import (
+    has_succeeded,
+    result_readers,
+    stored_outcome,
+    stores_no_results,
+)
 from ..callers.results import end_succeeded_copy
-from ..errors import Holder
+from ..errors import Holder, KeyDerivationError, LockHeldError
+from ..internals import is_awaited_by_eager_canvas
 from ..locking.keys import success_key
 from ..locking.stores.base import Acquisition, Window
 from ..locking.stores.calls import KnowsCalls
 from ..messages.headers import DUE
 from ..messages.window import call_window
-from ..options.policies import FailRepeat, SkipRepeat
+from ..options.policies import AnswerRepeat, FailRepeat, Outcome, SkipRepeat
+from ..publishing.in_tests import eager_result
 from .conflict import ConflictHandler
+from .requeue import requeue
 from .run import Run
 from .store_access import call_store
+
+#: How often a repeat tries to read the first result, which takes about a minute. There has to be an
+#: end, because this worker may be unable to decode it.
+MOST_READS = 20
 
 
 def set_window(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
@@ -27,6 +43,19 @@ def set_window(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None
         run.headers[DUE] = run.window.due_us  # for its retries
     if run.retries and (digest := run.options.call_digest(args, kwargs)):
         run.retry_record = success_key(run.named_key, digest)
+
+
+def check_idempotency_key(run: Run) -> None:
+    """Fail a run without a valid key. Its caller may not have checked that, as with ``send_task``.
+
+    Call this only once the run has its lock. The lock may have been handed to it, and the line
+    would stand still if it ended without asking for that.
+    """
+    try:
+        run.options.idempotency_digest(run.args, run.kwargs)
+    except KeyDerivationError as error:
+        fail_downstream(run.task, error)
+        raise
 
 
 def end_if_repeat(run: Run, window: Window) -> None:
@@ -45,16 +74,48 @@ def end_as_repeat(run: Run, success: Holder) -> NoReturn:
     """Skip or fail a run, because the run of an equal call has succeeded."""
     if success.task_id == run.id and _has_its_outcome(run):
         end_succeeded_copy(run.task)  # a skip would overwrite that success
-    has_to_fail = run.options.on_conflict == "fail"
-    outcome = FailRepeat("its on_conflict is 'fail'") if has_to_fail else SkipRepeat()
-    ConflictHandler(run).end_with(Acquisition(False, success), outcome)
+    ConflictHandler(run).end_with(Acquisition(False, success), _repeat_outcome(run, success))
+
+
+def _repeat_outcome(run: Run, success: Holder) -> Outcome:
+    if run.options.on_conflict == "fail":
+        return FailRepeat("its on_conflict is 'fail'")
+    # After a success, the next steps would run a second time.
+    if not run.options.lock_idempotency_key or _has_next_steps(run):
+        return SkipRepeat()
+    if first := eager_result(run.task.app, success.task_id):
+        return AnswerRepeat(first.result)
+    is_result_unwanted = run.task.ignore_result if run.is_eager else run.is_result_ignored
+    if is_result_unwanted:
+        return AnswerRepeat(None)
+    return _outcome_from_backend(run, success)
+
+
+def _outcome_from_backend(run: Run, success: Holder) -> Outcome:
+    """Read the first call's result. If the backend fails, requeue the run to try again."""
+    task = run.task
+    if result_readers(type(task), task.app) != "all" or stores_no_results(task.app):
+        return SkipRepeat()
+    first = stored_outcome(task, success.task_id)
+    if first.state == states.SUCCESS:
+        return AnswerRepeat(first.result)
+    if first.state is None and run.can_requeue and run.waiting.requeues < MOST_READS:
+        reason = LockHeldError(f"Could not read the result of {success}", success)
+        without_place = replace(run.waiting, place=0, served=0)
+        requeue(run, run.delay, without_place, reason)
+    return SkipRepeat()
+
+
+def _has_next_steps(run: Run) -> bool:
+    request = run.task.request
+    if request.chain or request.chord or request.callbacks:
+        return True
+    return run.is_eager and is_awaited_by_eager_canvas()
 
 
 def _has_its_outcome(run: Run) -> bool:
     """Whether a run whose task id has succeeded can end silently, with nobody left waiting (R6)."""
-    request = run.task.request
-    has_next_steps = request.chain or request.chord or request.callbacks
-    others_wait_for_it = has_next_steps and not run.waiting.is_redelivered
+    others_wait_for_it = _has_next_steps(run) and not run.waiting.is_redelivered
     if run.is_eager or others_wait_for_it:
         return False
     return run.is_result_ignored or has_succeeded(run.task, run.id)

@@ -15,6 +15,7 @@ from ..locking.stores.base import is_same_call
 from ..messages.headers import FIRST_DIGEST, HEADER, PINNED_KEY, RESERVED
 from ..options.lock_options import LONGEST
 from ..publishing.calls import make_call
+from ..publishing.in_tests import reserves_in_test
 from ..publishing.reservations import (
     Call,
     cancel_keys,
@@ -107,7 +108,8 @@ def keeping_for_retry(
             _keep_lock(run, held_for)
             stack.enter_context(if_failed(partial(_keep_lock, run, 0.0)))
         # The message names the key kept for it, so that a worker which drops it can release that.
-        if call.is_to_be_reserved and not run.is_eager:
+        can_reserve = not run.is_eager or reserves_in_test(run.task.app, options)
+        if call.is_to_be_reserved and can_reserve:
             keys = _reserve(run, call, seconds)
             undo = partial(_undo_reservation, run, keys)
             stack.enter_context(run.with_headers(reservation_headers(keys)))

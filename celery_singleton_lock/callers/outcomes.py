@@ -11,10 +11,11 @@ from celery import current_task, states
 from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError
 from celery.utils.functional import maybe_list
+from celery.utils.saferepr import saferepr
 
 from ..escaping import get_logger
 from .result_backend import stored_state
-from .results import DuplicateTaskError, Skipped
+from .results import Answered, DuplicateTaskError, Skipped
 
 logger = get_logger(__name__)
 
@@ -49,6 +50,15 @@ def prepare_skip(
     if not task.request.is_eager or task.app.conf.task_store_eager_result:
         store_skipped(task, error, is_result_ignored)
     ending.error = error
+    return ending
+
+
+def prepare_answer(task: Any, ending: Answered, value: Any, is_result_ignored: bool) -> Answered:
+    """Store SUCCESS, so that ``.get()`` returns ``value``. Returns ``ending``, for raising it."""
+    request = task.request
+    if not is_result_ignored:
+        task.backend.mark_as_done(request.id, value, request=request)
+    ending.result = value if request.is_eager else saferepr(value, task.resultrepr_maxsize)
     return ending
 
 

@@ -143,11 +143,15 @@ def _backend_class_by_url(url: Any, loader: Any) -> type:
     return found
 
 
+def stores_no_results(app: Any) -> bool:
+    """Whether all tasks are eager and store nothing, so that Celery warns of any look-up."""
+    return bool(app.conf.task_always_eager and not app.conf.task_store_eager_result)
+
+
 def stored_state(task: Any, task_id: str) -> str | None:
     """The state that is stored for a run; ``None`` if the result backend cannot say."""
-    conf = task.app.conf
-    if conf.task_always_eager and not conf.task_store_eager_result:
-        return None  # nothing is stored, and Celery would log a warning about the look
+    if stores_no_results(task.app):
+        return None
     try:
         return cast(str, task.backend.get_state(task_id))
     except Exception as error:  # noqa: BLE001 -- each backend has errors of its own

@@ -140,6 +140,16 @@ class Interrupted(LeaseLostError, Skipped):  # noqa: N818 -- Celery's Ignore has
         super().__init__(message)
 
 
+class Answered(Ignore):
+    """Strictly private: ends a repeat that has got the first call's result.
+
+    It does not return that value, because Celery would then call ``on_success`` a second time.
+    """
+
+    #: The value for an eager caller, or else its repr for monitors.
+    result: Any = None
+
+
 def end_succeeded_copy(task: Any) -> NoReturn:
     """End the current run, because a copy of its message has succeeded.
 

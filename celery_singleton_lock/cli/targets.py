@@ -203,16 +203,17 @@ def _key(call: _Call) -> str:
             raise click.UsageError(str(error)) from error
     options = task._singleton_own_options
     parameters = options.signature.parameters
-    if isinstance(options.lock_args, tuple):  # of names
+    names = options.effective_lock_args
+    if isinstance(names, tuple):
         # Just as many values as lock_args has names: take them for those parameters.
-        if len(args) == len(options.lock_args) and len(args) < len(parameters) and not kwargs:
-            kwargs = dict(zip(options.lock_args, args, strict=True))
+        if len(args) == len(names) and len(args) < len(parameters) and not kwargs:
+            kwargs = dict(zip(names, args, strict=True))
             args = ()
         # Pass None for omitted parameters that the signature requires and the key ignores.
         required = [
             name for name, parameter in parameters.items() if parameter.default is parameter.empty
         ]
-        left_out = {*required} - {*list(parameters)[: len(args)], *kwargs, *options.lock_args}
+        left_out = {*required} - {*list(parameters)[: len(args)], *kwargs, *names}
         variadic = {n for n, parameter in parameters.items() if parameter.kind in _SEVERAL}
         kwargs = {**dict.fromkeys(left_out - variadic), **kwargs}
     try:

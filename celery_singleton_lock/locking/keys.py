@@ -151,7 +151,14 @@ def call_key(
     if len(args) == parameters.arity and not kwargs and lock_args is None and are_plain(args):
         values: CountedValues = dict(zip(parameters.names, args, strict=False))  # the usual call
     else:
-        values = _counted_values(task_name, parameters, lock_args, args, kwargs)
+        values = counted_values(task_name, parameters, lock_args, args, kwargs)
+    return values_key(prefix, lock_name, task_name, parameters, values)
+
+
+def values_key(
+    prefix: str, lock_name: str, task_name: str, parameters: Parameters, values: CountedValues
+) -> str:
+    """As :func:`call_key`, for values that have been chosen already."""
     try:
         return lock_key(prefix, lock_name, values)
     except ValueError:  # an integer has too many digits; it is not known in which argument
@@ -159,7 +166,7 @@ def call_key(
         raise KeyDerivationError(task_name, argument, TOO_LONG) from None
 
 
-def _counted_values(
+def counted_values(
     task_name: str,
     parameters: Parameters,
     lock_args: LockArgs,

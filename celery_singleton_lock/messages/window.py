@@ -19,6 +19,7 @@ from ..errors import Holder
 from ..locking.keys import success_key
 from ..locking.stores.base import Window
 from ..locking.stores.calls import UNRECORDED, KnowsCalls, Success
+from ..options.lock_options import LockOptions
 from .copies import redelivered_within
 from .delivery import Delivery, publish_time, read_message_id
 from .headers import DUE, Waiting, read_first_digest, read_generation
@@ -54,16 +55,25 @@ def call_window(
 ) -> Window | None:
     """The window of a call with this lock key; ``None`` if the task or the call has none."""
     options = task._singleton_own_options
-    seconds = options.lock_duplicate_window
-    if not seconds:
+    if not options.lock_duplicate_window:
         return None
     digest = read_first_digest(headers) or options.call_digest(args, kwargs)
     if not digest:
         return None
-    longest_delay = max(options.lock_reservation_ttl, redelivered_within(task.app, delivery))
+    due_us = read_generation(headers, DUE) or due_time(task.app, delivery)
+    longest_delay = max(options.longest_in_queue, redelivered_within(task.app, delivery))
+    return new_window(options, success_key(key, digest), due_us, longest_delay)
+
+
+def new_window(options: LockOptions, key: str, due_us: int, longest_delay: float = 0.0) -> Window:
+    """The window of a call whose successes are recorded under ``key``.
+
+    The record outlives the window by ``longest_delay`` seconds, for repeats that start late.
+    """
+    seconds = options.lock_duplicate_window or 0.0
     return Window(
-        key=success_key(key, digest),
-        due_us=read_generation(headers, DUE) or due_time(task.app, delivery),
+        key=key,
+        due_us=due_us,
         length_us=round(seconds * 1_000_000),
         covers_older=options.policy.drops_duplicates,
         recorded_for=seconds + longest_delay,

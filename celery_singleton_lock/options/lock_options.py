@@ -17,7 +17,8 @@ from typing import Any, TypeVar
 from ..errors import ConfigurationError, KeyDerivationError
 from ..escaping import short_repr
 from ..locking.binding import Parameters
-from ..locking.keys import LockArgs, call_digest, call_key, key_digest, key_with_headers
+from ..locking.idempotency import idempotency_values
+from ..locking.keys import LockArgs, call_digest, call_key, key_digest, key_with_headers, values_key
 from ..locking.stores.base import UNSTORED, UNSURE
 from ..locking.stores.terms import UNLIMITED, Terms
 from ..state import StateKey
@@ -66,6 +67,7 @@ class LockOptions:
     on_conflict: OnConflict = "skip"
     lock_scope: str = "one_running"
     lock_duplicate_window: float | None = None
+    lock_idempotency_key: LockArgs = None
     lock_limit: float | Callable[..., float] = 1
     lock_rate: Any = None
     lock_headers: tuple[str, ...] = ()
@@ -79,6 +81,8 @@ class LockOptions:
     #: Whether that comes from the task, and not from a setting or the default.
     has_own_lock_on_retry: bool = False
     lock_reservation_ttl: float = 3600.0
+    #: That of the app, if the task has an idempotency key.
+    usual_reservation_ttl: float = 0.0
     on_lease_lost: str = "warn"
     #: Policy that an ``on_conflict`` callable must not return → what the task or its app lacks.
     unusable_policies: Mapping[str, str] = field(default_factory=dict, compare=False)
@@ -179,9 +183,47 @@ class LockOptions:
             return False
         return self.lock_scope == "one_in_total"
 
+    @cached_property
+    def answers_late_repeats(self) -> bool:
+        """Whether ``delay()`` returns the result of an equal call that has succeeded."""
+        can_share_result = self.lock_scope == "one_in_total" and self.on_conflict != "fail"
+        return can_share_result and bool(self.lock_duplicate_window)
+
+    @property
+    def longest_in_queue(self) -> float:
+        """Seconds that a call may be queued. An idempotency key's short reservation is no limit."""
+        return max(self.lock_reservation_ttl, self.usual_reservation_ttl)
+
+    @property
+    def effective_lock_args(self) -> LockArgs:
+        """What chooses the arguments of the lock key: ``lock_args``, else the idempotency key."""
+        return self.lock_idempotency_key if self.lock_args is None else self.lock_args
+
+    def idempotency_digest(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """The :meth:`call_digest` of a task with an idempotency key.
+
+        Raises:
+            KeyDerivationError: The call has no valid key.
+        """
+        return key_digest(self._key_of_equal_calls("", self.task_name, args, kwargs))
+
+    def _key_of_equal_calls(
+        self, prefix: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> str:
+        assert self.lock_idempotency_key is not None
+        values = idempotency_values(
+            self.task_name, self.parameters, self.lock_idempotency_key, self.lock_args, args, kwargs
+        )
+        return values_key(prefix, name, self.task_name, self.parameters, values)
+
     def call_digest(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """A digest of the task and all arguments; empty if one of them has no canonical form."""
+        """A digest that equal calls share; empty if this one cannot be compared.
+
+        It covers the task and all arguments, unless the task has an idempotency key.
+        """
         try:
+            if self.lock_idempotency_key:
+                return self.idempotency_digest(args, kwargs)
             return call_digest(self.task_name, self.parameters, args, kwargs)
         except KeyDerivationError:  # that is allowed for an argument outside lock_args
             return ""
@@ -197,7 +239,7 @@ class LockOptions:
         """The text that describes a call to the store: flags, then a digest, as in "-~<digest>".
 
         "-" means that the result is not stored, and "~" that the message may expire. The digest
-        covers all arguments, and is only added if other runs compare calls. Under "interrupt", it
+        is :meth:`call_digest`, and is only added if other runs compare calls. Under "interrupt", it
         covers only the task.
 
         ``key`` is the lock key if it was derived from these arguments, else empty. It may contain
@@ -223,9 +265,13 @@ class LockOptions:
         self, prefix: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Any = None
     ) -> str:
         """The lock key of one call; see :func:`celery_singleton_lock.locking.keys.call_key`."""
-        key = call_key(
-            prefix, self.lock_name, self.task_name, self.parameters, self.lock_args, args, kwargs
-        )
+        name = self.lock_name
+        if self.lock_idempotency_key and self.lock_args is None:
+            key = self._key_of_equal_calls(prefix, name, args, kwargs)
+        else:
+            key = call_key(
+                prefix, name, self.task_name, self.parameters, self.lock_args, args, kwargs
+            )
         return key_with_headers(key, self.header_values(headers)) if self.lock_headers else key
 
     def header_values(self, headers: Any) -> dict[str, Any]:

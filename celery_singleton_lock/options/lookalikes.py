@@ -40,6 +40,7 @@ _ALIASES = {
     **dict.fromkeys(("retry", "hold_on_retry"), "lock_on_retry"),
     **dict.fromkeys(("hold", "min_hold"), "lock_min_hold_from_start"),
     **dict.fromkeys(("window", "dedup_window", "deduplication_window"), "lock_duplicate_window"),
+    **dict.fromkeys(("idempotency", "idempotent"), "lock_idempotency_key"),
     "priority": "lock_order",
     "lease_lost": "on_lease_lost",
     "debounce_seconds": "lock_debounce",
@@ -48,6 +49,7 @@ _ALIASES = {
 #: Names that are about the lock even without "lock_" in front. ``on_retry`` is Celery's hook.
 _UNPREFIXED = re.compile(
     "on_(?!retry).*|conflict.*|policy|lease_lost|concurrency|rate|deb.*|duplicate_window"
+    "|idempotency_key"
 )
 #: A name of several words is about the lock if it has one of these.
 _ABOUT_LOCKS = {"lock", "conflict", "lease"}
@@ -56,6 +58,7 @@ _UNMISTAKABLE = (
     {"lock_args", "on_conflict"},
     {"lock_scope"},
     {"lock_duplicate_window"},
+    {"lock_idempotency_key"},
     {"lock_min_hold_from_start"},
 )
 

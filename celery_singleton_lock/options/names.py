@@ -26,6 +26,7 @@ ATTRIBUTES: Mapping[str, str | None] = {
     "on_conflict": "singleton_on_conflict",
     "lock_scope": None,
     "lock_duplicate_window": None,
+    "lock_idempotency_key": None,
     "lock_limit": None,
     "lock_rate": None,
     "lock_debounce": None,
@@ -54,6 +55,7 @@ LATER_OPTIONS = (
     "lock_order",
     "lock_headers",
     "lock_duplicate_window",
+    "lock_idempotency_key",
 )
 
 
@@ -76,6 +78,7 @@ _PER_CALL = {
     },
     "lock_debounce": ", or give this call a countdown",
     "lock_headers": ", or pass the value of the header in headers=",
+    "lock_idempotency_key": ", or pass the key as an argument and name that in the task's option",
     "lock_order": ', or set lock_order="priority" on the task and give this call a priority',
 }
 

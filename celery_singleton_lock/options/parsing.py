@@ -62,6 +62,14 @@ _DURATIONS = {
     "lock_debounce": False,
     "lock_debounce_max_wait": False,
 }
+#: The defaults of a task with ``lock_idempotency_key``, which come before the app's settings.
+_IDEMPOTENCY_DEFAULTS = {
+    "on_conflict": "wait",
+    "lock_scope": "one_in_total",
+    "lock_duplicate_window": "1d",
+    "lock_on_retry": "release",
+    "lock_reservation_ttl": "1m",  # then a repeat is sent, in case the first message was lost
+}
 #: Manual locks whose options are remembered, before all are forgotten.
 MOST_NAMES = 1000
 
@@ -119,7 +127,7 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
     check_attribute_names(task_class)
     reader = _Reader(task_class, app)
     signature = body_signature(task_class)
-    lock_args = reader.lock_args(signature)
+    lock_args = reader.argument_names("lock_args", signature)
     lock_scope = reader.one_of("lock_scope", *SCOPES)
     on_conflict = reader.on_conflict()
     if on_conflict is None and lock_scope == "one_queued_one_running":
@@ -134,6 +142,7 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
     values: dict[str, Any] = {
         **{name: reader.seconds(name, may_be_zero) for name, may_be_zero in _DURATIONS.items()},
         "lock_headers": _parse_header_names(*reader.read("lock_headers")),
+        "lock_idempotency_key": reader.idempotency_key(signature),
         "lock_rate": reader.lock_rate(),
         "lock_limit": reader.lock_limit(),
         "lock_order": reader.one_of("lock_order", "arrival", "priority"),
@@ -142,6 +151,9 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
         "on_conflict": on_conflict,
     }
     values["has_own_lock_on_retry"] = "lock_on_retry" not in reader.settings
+    if values["lock_idempotency_key"]:
+        of_app = duration_setting(app, "singleton_lock_reservation_ttl")
+        values["usual_reservation_ttl"] = of_app or LockOptions.lock_reservation_ttl
     values = {name: value for name, value in values.items() if value is not None}
     options = LockOptions(
         task_class.name, lock_name, signature, lock_args, lock_scope=lock_scope, **values
@@ -306,6 +318,8 @@ class _Reader:
         self._defaults = feature_defaults(task_class)
         if as_choice(declared_option(task_class, "lock_order")) == "priority":
             self._defaults.setdefault("on_conflict", "wait")  # else there is no line to order
+        if declared_option(task_class, "lock_idempotency_key") is not None:
+            self._defaults |= _IDEMPOTENCY_DEFAULTS
         #: Option that the task does not set → the setting that was read instead.
         self.settings: dict[str, str] = {}
 
@@ -332,8 +346,8 @@ class _Reader:
             return value
         raise ConfigurationError(f"{origin} must be a non-empty string, not {short_repr(value)}")
 
-    def lock_args(self, signature: inspect.Signature) -> LockArgs:
-        value, origin = self.read("lock_args")
+    def argument_names(self, option: str, signature: inspect.Signature) -> LockArgs:
+        value, origin = self.read(option)
         if value is None:
             return None
         if callable(value):
@@ -353,9 +367,19 @@ class _Reader:
                 raise ConfigurationError(
                     f"{origin} names {short_repr(name)}, but the task takes "
                     f"{', '.join(signature.parameters) or 'no arguments'}"
-                    + _several_names(name, signature)
+                    + _several_names(option, name, signature)
                 )
         return names
+
+    def idempotency_key(self, signature: inspect.Signature) -> LockArgs:
+        key = self.argument_names("lock_idempotency_key", signature)
+        if key in ((), ("",)):
+            raise ConfigurationError(
+                f"lock_idempotency_key of task {self._task_class.name} is empty, so different "
+                "calls would count as one. Name the arguments that identify a call, such as the id "
+                "of an order"
+            )
+        return key
 
     def on_conflict(self) -> OnConflict | None:
         value, origin = self.read("on_conflict")
@@ -424,7 +448,7 @@ def _parse_header_names(value: Any, origin: str) -> tuple[str, ...]:
     return tuple(names)
 
 
-def _several_names(text: str, signature: inspect.Signature) -> str:
+def _several_names(option: str, text: str, signature: inspect.Signature) -> str:
     """The end of an error message that corrects ``"a, b"`` to ``("a", "b")``.
 
     Empty unless all words in ``text`` are parameters of the task.
@@ -433,7 +457,7 @@ def _several_names(text: str, signature: inspect.Signature) -> str:
     if not names or not all(name in signature.parameters for name in names):
         return ""
     spelled = ", ".join(f'"{name}"' for name in names)
-    return f". Use lock_args={spelled if len(names) == 1 else f'({spelled})'}"
+    return f". Use {option}={spelled if len(names) == 1 else f'({spelled})'}"
 
 
 def _check_can_be_sent(text: str, origin: str) -> None:

@@ -149,6 +149,13 @@ class SkipRepeat(Skip):
     log_line = "Task %s[%s] skipped: an equal call with the lock %s has already %s"
 
 
+@dataclass(frozen=True)
+class AnswerRepeat(SkipRepeat):
+    """The run is skipped too, but ends as SUCCESS, with the value that the equal call returned."""
+
+    value: Any
+
+
 class FailRepeat(Fail):
     """The run fails, because an equal call has succeeded within its window."""
 

@@ -42,6 +42,7 @@ def warnings_on_untidy_options(task_class: Any) -> Iterator[str]:
     checks = {
         "lock_name": _warnings_on_names,
         "lock_args": _warnings_on_names,
+        "lock_idempotency_key": _warnings_on_names,
         "lock_headers": _warnings_on_headers,
     }
     for option, check in checks.items():

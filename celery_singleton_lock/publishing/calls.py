@@ -83,6 +83,7 @@ def arguments_as_sent(task: Any, args: Any, kwargs: Any, serializer: str | None 
     options = task._singleton_own_options
     if options is None:
         return args, kwargs
-    if not callable(options.lock_args) and not options.terms_per_call:
+    has_callable = callable(options.lock_args) or callable(options.lock_idempotency_key)
+    if not has_callable and not options.terms_per_call:
         return args, kwargs  # they have the same lock key before and after they are sent
     return as_received(args, kwargs, serializer)

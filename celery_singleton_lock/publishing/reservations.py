@@ -28,20 +28,21 @@ from ..app.hooks import lock_keys
 from ..app.locks import AppLocks
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..app.overdue import warn_if_overdue
-from ..callers.result_backend import is_finished, result_readers, stored_state
+from ..callers.result_backend import has_succeeded, is_finished, result_readers, stored_state
 from ..callers.results import SingletonResult
-from ..errors import Holder, LockHeldError, StoreError
+from ..errors import LockHeldError, StoreError
 from ..escaping import get_logger, task_id_str
 from ..locking.canonical import are_plain
-from ..locking.keys import first_call_key, key_with_headers, queued_key
-from ..locking.stores.base import UNSTORED, UNSURE, Reservation
+from ..locking.keys import first_call_key, key_digest, key_with_headers, queued_key, success_key
+from ..locking.stores.base import UNSTORED, UNSURE, Reservation, Window
 from ..locking.stores.calls import QueuedCall
 from ..messages.delivery import new_message_id
 from ..messages.headers import ALSO_RESERVED, RESERVED
+from ..messages.window import new_window
 from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
 from ..options.names import DEDUPLICATING_SCOPES
 from ..signals import lock_refused
-from .in_tests import TIMETABLE
+from .in_tests import TIMETABLE, eager_result, reserves_in_test
 from .unsent import can_deduplicate, if_failed, if_held_back, stop_deduplicating
 
 logger = get_logger(__name__)
@@ -85,8 +86,10 @@ class Call(NamedTuple):
         """Make a call, and derive its lock key with an empty prefix.
 
         Raises:
-            KeyDerivationError: An argument has no lock key.
+            KeyDerivationError: An argument has no lock key, or the idempotency key is empty.
         """
+        if options.lock_idempotency_key and options.lock_args is not None:
+            options.idempotency_digest(args, kwargs)  # only to check it, as the lock key does not
         key = options.key("", args, kwargs)
         arguments_key = key
         if options.lock_headers:
@@ -145,7 +148,7 @@ def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     """Whether the caller would derive the lock key only to check a call that surely has one."""
     if options.lock_scope in DEDUPLICATING_SCOPES or options.hooks(PublishHooks):
         return False  # the caller itself uses the key
-    if options.lock_args is not None or options.lock_headers:
+    if options.effective_lock_args is not None or options.lock_headers:
         return False
     if type(args) not in (tuple, list) or type(kwargs) is not dict:
         return False
@@ -179,10 +182,12 @@ def is_settled_at_start(message: Mapping[str, Any]) -> bool:
     return bool(message.get("task_id") or message.get("link") or message.get("link_error"))
 
 
-def _can_reserve(app: Any) -> bool:
+def _can_reserve(app: Any, options: LockOptions) -> bool:
     """Whether calls wait in a queue, for a worker that has this store and frees the reservation."""
     timetable = TIMETABLE.get(app)
     if timetable and timetable.is_queueing:  # only in a user's tests
+        return True
+    if reserves_in_test(app, options):
         return True
     if setting(app, "task_always_eager"):
         return False
@@ -216,7 +221,7 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
 
     if not call.is_to_be_reserved or is_settled_at_start(message):
         return send_signed()
-    if not (_can_reserve(task.app) and can_deduplicate(task)):
+    if not (_can_reserve(task.app, call.options) and can_deduplicate(task)):
         return send_signed()
     return _reserve_and_send(task, call, message, send_signed)
 
@@ -230,14 +235,18 @@ def _reserve_and_send(
     result, or ``LockHeldError`` under the policy "fail".
     """
     locks = AppLocks.of(task.app)
-    lock_key = locks.address.key_prefix + call.key
-    if not is_outside_workflow():
-        lock_key = lock_keys(task.app, lock_key).taken
+    named_key = locks.address.key_prefix + call.key
+    lock_key = named_key if is_outside_workflow() else lock_keys(task.app, named_key).taken
     key = reserved_key(call.options, lock_key)
     task_id = _new_task_id()
     claimant = call.claimant(
         lock_key, task_id, ignores_result(task, message), _may_expire(task, message)
     )
+    is_beside_record = lock_key == named_key  # an inner lock may be on another server
+    if call.options.answers_late_repeats and claimant.own_key and is_beside_record:
+        record = success_key(lock_key, key_digest(claimant.own_key))
+        due_us = round(_due_time(task, message) * 1_000_000)
+        claimant.window = new_window(call.options, record, due_us)
     keys = claimant.possible_keys(key)  # until the store has said which it has reserved
     if not keys:
         return send()
@@ -259,7 +268,7 @@ def _reserve_and_send(
             if reservation.is_running:
                 limits = message.get("time_limit"), message.get("soft_time_limit")
                 warn_if_overdue(task, lock_key, reservation.holder, limits)
-            return _first_result(task, call.options, key, reservation.holder)
+            return _first_result(task, call.options, key, message, reservation)
         keys = [reservation.key or key]
     headers = {**(message.get("headers") or {}), **reservation_headers(keys)}
     # If the message gets through after all, its run asks for the lock.
@@ -305,6 +314,11 @@ def _seconds_until_moment(app: Any, moment: Any) -> float:
         moment = maybe_iso8601(moment)
     moment = maybe_make_aware(moment, app.timezone)
     return max(0.0, float((moment - datetime.now(timezone.utc)).total_seconds()))
+
+
+def _due_time(task: Any, message: Mapping[str, Any]) -> float:
+    """When a call that is published now is due, in seconds since the epoch."""
+    return time.time() + seconds_until(task.app, message.get("eta"), message.get("countdown"))
 
 
 def _life(task: Any, options: LockOptions, message: Mapping[str, Any]) -> float:
@@ -371,8 +385,22 @@ def _reserve(
             if time.monotonic() < give_up_at:
                 time.sleep(POLL_INTERVAL)
                 continue
+            if claimant.window and _is_unrecorded_success(task, claimant.window, reservation):
+                return reservation
         if not claimant.rule_out(reservation):
             return None
+
+
+def _is_unrecorded_success(task: Any, window: Window, refusal: Reservation) -> bool:
+    """Whether the holder has done this call's work, but a slow hook or a crash delays its record.
+
+    The lock does not say when its holder was due, so the window counts from its start.
+    """
+    holder = refusal.holder
+    is_in_window = window.due_us - holder.since * 1_000_000 < window.length_us
+    if not (refusal.is_same_call and is_in_window):
+        return False
+    return has_succeeded(task, holder.task_id, published_at=holder.since)
 
 
 def _release_if_revoked(locks: AppLocks, task: Any, kept: KeptLock) -> bool:
@@ -407,7 +435,8 @@ def _is_current_run(app: Any, task_id: str) -> bool:
 
 def _has_an_answer(task: Any, message: Mapping[str, Any], reservation: Reservation) -> bool:
     """Whether this caller will be able to get the holder's result, if it wants one at all."""
-    if ignores_result(task, message):
+    task_id = reservation.holder.task_id
+    if ignores_result(task, message) or eager_result(task.app, task_id):
         return True
     readers = result_readers(type(task), task.app)
     if readers == "nobody":  # no result backend: a new run would give no result either
@@ -416,14 +445,19 @@ def _has_an_answer(task: Any, message: Mapping[str, Any], reservation: Reservati
     if readers == "caller" or not reservation.is_stored:
         return False
     # If the holder has ended, its result may have expired since, or a caller may have deleted it.
-    return not reservation.is_over or is_finished(task, reservation.holder.task_id)
+    if reservation.holder.state == "succeeded":
+        return has_succeeded(task, task_id)
+    return not reservation.is_over or is_finished(task, task_id)
 
 
-def _first_result(task: Any, options: LockOptions, key: str, holder: Holder) -> SingletonResult:
+def _first_result(
+    task: Any, options: LockOptions, key: str, message: Mapping[str, Any], refusal: Reservation
+) -> SingletonResult:
     """Refuse to publish a duplicate: send ``lock_refused``, and return the earlier run's result.
 
     Under the policy "fail", raises ``LockHeldError`` instead.
     """
+    holder = refusal.holder
     outcome = "fail" if options.on_conflict == "fail" else "skip"
     # The task id is empty, because a call that is not published has none.
     emit(lock_refused, task, options, "", key, at="publish", holder=holder, outcome=outcome)
@@ -437,9 +471,11 @@ def _first_result(task: Any, options: LockOptions, key: str, holder: Holder) -> 
         holder,
         extra=log_fields(task.name, "", key),
     )
-    timetable = TIMETABLE.get(task.app)  # only in a user's tests
-    eager_result = timetable.shared_result(holder.task_id) if timetable else None
-    result = cast(SingletonResult, eager_result or task.AsyncResult(holder.task_id))
+    task_id = holder.task_id
+    result = cast(SingletonResult, eager_result(task.app, task_id) or task.AsyncResult(task_id))
+    may_have_no_result = refusal.is_over or not refusal.is_stored
+    if may_have_no_result and ignores_result(task, message):
+        result.ignored = True  # as Celery does, so that get() does not wait for ever
     result.is_duplicate = True
     result.holder = holder
     return result

@@ -22,6 +22,9 @@ POLL_INTERVAL = 0.01
 def assert_duplicate(result: Any, of: Any = None, timeout: float = 10.0) -> None:
     """Assert that a call was skipped, or was not even sent, because another task holds the lock.
 
+    A repeat to which a worker gives the first result, under ``lock_idempotency_key``, looks like
+    any success. Use :func:`assert_not_run` for that.
+
     Args:
         result: What ``delay()`` returned.
         of: The task that must hold the lock: the holder from :func:`held`, or the result of another

@@ -41,7 +41,8 @@ def fresh_locks(app: Any, longest_wait: float | timedelta = 5.0) -> Iterator[Non
     """Store the locks of ``app`` in memory for a ``with`` block, starting with none held.
 
     An eager call of a task with ``lock_debounce`` waits for :func:`let_time_pass`, and so does the
-    retry of ``back_off()``. Calling ``get()`` on their results also moves the clock forward.
+    retry of ``back_off()``. Calling ``get()`` on their results also moves the clock forward. The
+    repeats of a task with ``lock_idempotency_key`` get the first result, as they do in production.
 
     Args:
         app: The Celery app.
@@ -140,6 +141,9 @@ def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
     elif seats < 1:
         raise ConfigurationError(f"held() needs seats to be at least 1, not {seats}")
     task_ids = [uuid() for _ in range(seats or 1)]
+    timetable = TIMETABLE.get(lock.app)
+    if isinstance(timetable, Timetable) and lock._options.lock_idempotency_key:
+        timetable.add_simulated(task_ids[0])
     with ExitStack() as stack:
         for task_id in task_ids:
             # In an empty contextvars context, so that the test's calls cannot re-enter the lock.

@@ -2,11 +2,14 @@
 
 Celery runs an eager call at once, whatever its countdown. Then a burst would have a run for each
 call, and the retry of ``back_off()`` would find the lock paused by its own first attempt.
+
+Nor does Celery store eager results, so those that a repeat may need are kept here.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 import os
 import socket
 import time
@@ -18,6 +21,7 @@ from typing import Any
 from unittest.mock import patch
 
 from celery import states, uuid
+from celery.utils.time import maybe_timedelta
 
 from ..app.events import emit
 from ..app.locks import AppLocks
@@ -27,6 +31,7 @@ from ..escaping import escape
 from ..locking.stores.base import Claimant, DelayedCall
 from ..locking.stores.memory import MemoryStore
 from ..messages.headers import DUE, read_reserved_key
+from ..options.lock_options import ignores_result
 from ..publishing.reservations import seconds_until
 from ..signals import lock_refused
 
@@ -63,7 +68,7 @@ class _Shared(SingletonEagerResult):
     is_duplicate = True
     holder = None
 
-    def __init__(self, first: _Later) -> None:
+    def __init__(self, first: SingletonEagerResult) -> None:
         self._first = first
         self.id = first.id
 
@@ -71,7 +76,7 @@ class _Shared(SingletonEagerResult):
         return getattr(self._first, name)
 
     def ready(self) -> bool:
-        return self._first.ready()
+        return bool(self._first.ready())
 
     def get(self, *args: Any, **kwargs: Any) -> Any:
         return self._first.get(*args, **kwargs)
@@ -94,6 +99,8 @@ class Timetable:
         #: A heap: when a call is due, its number, its task id, and what runs it.
         self._calls: list[tuple[int, int, str, Callable[[], Any]]] = []
         self._results: dict[str, _Later] = {}
+        #: Task id → the result of a success that may be repeated, and when that result expires.
+        self._successes: dict[str, tuple[SingletonEagerResult, float]] = {}
         #: What frees the reservations of the calls that are queued.
         self._cancels: list[Callable[[], None]] = []
 
@@ -134,7 +141,8 @@ class Timetable:
             if message.get("expires") is None:
                 self._bursts.note_delayed(call)
             run = partial(self._run_unless_replaced, task, call, run)
-        if reserved := read_reserved_key(headers):
+        reserved = read_reserved_key(headers)
+        if reserved and not seconds:
             self._cancels.append(partial(AppLocks.of(task.app).cancel, reserved, task_id))
         heapq.heappush(self._calls, (due_at, number, task_id, run))
         later = _Later(task_id, None, states.RETRY if is_retry else states.PENDING)
@@ -156,9 +164,32 @@ class Timetable:
         return seconds_until(task.app, message.get("eta"), message.get("countdown"))
 
     def shared_result(self, task_id: str) -> _Shared | None:
-        """The result for a duplicate of this call; ``None`` unless the call is put off."""
-        first = self._results.get(task_id)
-        return _Shared(first) if first else None
+        """The result for a duplicate of this call; ``None`` unless it is put off or recorded."""
+        if waiting := self._results.get(task_id):
+            return _Shared(waiting)
+        if task_id not in self._successes:
+            return None
+        result, expires_at = self._successes[task_id]
+        return _Shared(result) if self._now < expires_at else None
+
+    def add_simulated(self, task_id: str) -> None:
+        """Give the task of ``held()`` a result, which its repeats get."""
+
+        def fail() -> None:
+            raise AssertionError(f"Task {task_id} never finishes, because held() only simulates it")
+
+        result = _Later(task_id, None, states.PENDING)
+        result.await_turn = fail
+        self._results[task_id] = result
+
+    def record_result(self, task: Any, message: Mapping[str, Any], result: Any) -> None:
+        """Keep the result of an eager call for its repeats, as a result backend would."""
+        is_stored = result.state == states.SUCCESS and not ignores_result(task, message)
+        if not (is_stored and task.lock_duplicate_window):
+            return
+        life = maybe_timedelta(task.app.conf.result_expires)
+        seconds = life.total_seconds() if life else math.inf
+        self._successes[result.id] = result, self._now + seconds * 1_000_000
 
     def let_pass(self, seconds: float) -> None:
         """Age the locks, and run each call at the moment when it is due."""

@@ -66,6 +66,8 @@ def _later_options(options: LockOptions) -> dict[str, str]:
     values = {name: getattr(options, name) for name in LATER_OPTIONS}
     if options.lock_rate is not None:
         values["lock_rate"] = " and ".join(map(str, options.terms.rates or ())) or "a callable"
+    if key := options.lock_idempotency_key:
+        values["lock_idempotency_key"] = "a callable" if callable(key) else ", ".join(sorted(key))
     return {
         name: str(value) for name, value in values.items() if value != getattr(LockOptions, name)
     }

@@ -12,7 +12,7 @@ from celery.worker.request import Request
 
 from ..app.events import log_fields
 from ..callers.outcomes import DISCARDED
-from ..callers.results import Skipped
+from ..callers.results import Answered, Skipped
 from ..escaping import get_logger, task_id_str
 from ..internals import request_context
 from .databases import reopen_dropped_connections
@@ -68,6 +68,8 @@ class ReportingRequest(Request):
             # would overwrite the stored error, and report the run to its chord a second time.
             self.send_event("task-revoked", terminated=False, signum=None, expired=False)
             self._send_revoked_signal(terminated=False, signum=None, expired=False)
+        elif isinstance(error, Answered):
+            self.send_event("task-succeeded", result=error.result, runtime=0.0)
 
     def _announce_revoked(self, reason: Any, terminated: bool, signum: Any, expired: bool) -> None:
         """Celery's hook for a revoked, terminated or expired run. It stores REVOKED."""

@@ -269,6 +269,7 @@ ATTEMPT.window = WINDOW
 QUEUED_CALL = QueuedCall(*ME)
 QUEUED_CALL.own_key = "singleton:{7}:first:1:report:42:c1"
 QUEUED_CALL.unfit_twin = "a"
+QUEUED_CALL.window = WINDOW
 #: Script → a question for which the store has to give it all that its header names.
 ASKED = {
     redis_store.ACQUIRE: lambda store: store.acquire(

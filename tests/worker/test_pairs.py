@@ -417,11 +417,22 @@ def duplicates_are_not_published(it):
 @promise("window")
 def one_call_succeeds_and_all_others_name_it(it):
     """A call that replaces itself records nothing, but the replacements are equal calls too."""
+    if "key" in it.pair:
+        return  # its own promise says more
     ended = {call.id: it.ended[call.id] for call in (*it.calls, it.last) if call.id != it.revoked}
     succeeded = [task_id for task_id, (state, _) in ended.items() if state == states.SUCCESS]
     named = {error.holder.task_id for state, error in ended.values() if state != states.SUCCESS}
-    if len(succeeded) != 1 or named != {*succeeded}:
+    if len(succeeded) != 1 or named - {*succeeded}:
         yield succeeded, named
+
+
+@promise("key")
+def the_work_is_done_once_and_every_call_has_its_result(it):
+    last_part = "replacement" if "replace" in it.pair else "first"
+    done = [body.call for body in it.bodies if body.part == last_part and not body.was_retried]
+    yield from done[1:]
+    calls = (call for call in (*it.calls, it.last) if call.id != it.revoked)
+    yield from (call for call in calls if it.ended[call.id] != (states.SUCCESS, done[0]))
 
 
 @promise("revoke")

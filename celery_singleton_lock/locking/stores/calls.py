@@ -37,6 +37,7 @@ class QueuedCall(Claimant):
             key then, it takes this one from ``unfit_twin``.
         unfit_holder: The task id of a run with the lock's key that will not do.
         unfit_twin: Likewise with the call's key.
+        window: If given, the store first looks for a success that covers the call, and names that.
     """
 
     own_key = ""
@@ -44,6 +45,7 @@ class QueuedCall(Claimant):
     leaves_lock_free = False
     unfit_holder = ""
     unfit_twin = ""
+    window: Window | None = None
 
     def possible_keys(self, key: str) -> list[str]:
         """The keys that ``reserve(key, …)`` may take for this call. If none, do not ask it."""
@@ -59,6 +61,9 @@ class QueuedCall(Claimant):
         """
         if not refusal.key:
             return False
+        if self.window and refusal.key == self.window.key:
+            self.window = None
+            return True
         if refusal.key == self.own_key:
             is_first = not self.unfit_twin
             self.unfit_twin = refusal.holder.task_id

@@ -171,7 +171,7 @@ class Overflow:
         """The lock key of a message; ``None`` if only its run can derive it, or nobody."""
         prefix = self._locks.address.key_prefix
         pinned = read_pinned_key(message.headers, options.lock_name)
-        if not pinned and callable(options.lock_args):
+        if not pinned and callable(options.effective_lock_args):
             return None
         try:
             args, kwargs, _ = message.decode()

@@ -11,6 +11,7 @@ import socket
 import sys
 import threading
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import redis
@@ -119,6 +120,9 @@ if imported().has_lock_headers:
     TASKS["bill"] = {**TASKS["index"], "lock_headers": "tenant"}
 if imported().has_call_entries:
     TASKS["order"] = {**TASKS["once"], "on_conflict": "wait", "lock_duplicate_window": 600}
+if imported().has_idempotency_keys:
+    TASKS["book"] = {"lock_idempotency_key": lambda item: item["id"]}
+    TASKS["sell"] = {"lock_idempotency_key": "item", "lock_args": ()}
 
 
 class Shop:
@@ -563,12 +567,31 @@ def _of_repeats(shop: Shop) -> dict[str, Any]:
     first.get(timeout=DEADLINE)
     shop.await_lock("order", is_held=False)
     GATE.clear()
+    first.forget()  # or delay() would answer the repeat
     return {
         "messages": shop.messages_of(first)[1:2],
         "reserved": reserved,
         "succeeded": entries("succeeded"),
         "skipped": shop.outcome_of(shop.call("the repeat", "order", "anvil")),
     }
+
+
+def _of_idempotency_keys(shop: Shop) -> dict[str, Any]:
+    """The reservations and records of calls with a key, and what is stored for their repeats."""
+    found = {}
+    GATE.set()
+    for task, item in ("sell", "anvil"), ("book", {"id": "anvil", "attempt": 1}):
+        first = shop.call("the first", task, item)
+        records = f"*:succeeded:1:shop.{task}:*"
+        (record,) = wait_until(partial(shop.locks.keys, records), "its success is recorded")
+        repeat = shop.call("the repeat", task, item, **_named(f"a repeat of {task}"))
+        found[task] = {
+            "messages": shop.messages_of(first)[:1],
+            "succeeded": {record: sorted(shop.locks.hkeys(record))},
+            "repeat": [repeat.get(timeout=DEADLINE), repeat.state],
+        }
+    GATE.clear()
+    return found
 
 
 def _of_setups(shop: Shop) -> dict[str, Any]:
@@ -608,6 +631,8 @@ if imported().records_revokes:
     SCENES["revokes"] = _of_revokes
 if imported().has_call_entries:
     SCENES["repeats"] = _of_repeats
+if imported().has_idempotency_keys:
+    SCENES["idempotency keys"] = _of_idempotency_keys
 if imported().reports_setup:
     SCENES["setups"] = _of_setups
 SCENES["chords"] = _of_chords  # the last one, because it leaves runs behind

@@ -69,6 +69,7 @@ class Release(NamedTuple):
     records_revokes = _since("0.3.0")
     #: Whether a single call can have a reservation and a record of its successes.
     has_call_entries = _since("0.4.0")
+    has_idempotency_keys = _since("0.5.0")
 
     @property
     def messages(self) -> str:

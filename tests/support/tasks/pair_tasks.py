@@ -54,10 +54,11 @@ FEATURES: dict[str, dict[str, Any]] = {
     "headers": {"lock_headers": "tenant"},
     "async lock": {},
     "window": {"lock_duplicate_window": 3600},
+    "key": {"lock_idempotency_key": "part"},
 }
 NEWEST_WINS = {"debounce", "rerun", "interrupt"}
 #: With these, one run does the work of several calls.
-MERGING = {*NEWEST_WINS, "join", "one_queued", "one_in_total"}
+MERGING = {*NEWEST_WINS, "join", "one_queued", "one_in_total", "key"}
 #: The features in a row cannot be combined with the feature in front.
 REFUSED = {
     "limit": MERGING,
@@ -69,8 +70,9 @@ REFUSED = {
     "interrupt": {"minimum hold"},
     "priority": MERGING - {"join"},
     "window": {*MERGING, "limit", "override", "rate", "workflow", "minimum hold"}
-    - {"one_in_total"},
+    - {"one_in_total", "key"},
 }
+REFUSED["key"] = REFUSED["window"]
 
 
 class Pair(tuple):

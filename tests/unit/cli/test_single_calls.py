@@ -134,3 +134,16 @@ def test_doctor_names_only_the_oldest_of_many_overdue_calls(app, order, singleto
 
     assert [task_id for task_id in ids if task_id in text] == ids[:MOST_NAMED]
     assert "30 more tasks" in text
+
+
+@pytest.mark.parametrize(("lock_args", "typed"), [("event", "gig"), (None, "evt_1")])
+def test_the_lock_of_a_task_with_a_key_is_found_without_its_other_arguments(
+    app, singleton_says, lock_args, typed
+):
+    options = {"lock_args": lock_args, "lock_idempotency_key": "event_id"}
+
+    @app.task(base=SingletonTask, name="hook", shared=False, **options)
+    def hook(event, event_id, payload): ...
+
+    with held(hook.lock("gig", "evt_1", {})) as holder:
+        assert holder.task_id in singleton_says("holder", "hook", typed, "--json")[1]

@@ -11,6 +11,7 @@ from ..calls import QueuedCall
 from .entries import NOBODY, Entries, Entry, as_holder, min_hold_left
 from .hand_over import HandOver
 from .lines import StoredLines
+from .successes import covering_success
 
 
 @dataclass
@@ -28,11 +29,23 @@ class Reserver:
         A run that waits in line comes first. Asking again with the same task id renews the time.
         """
         if isinstance(claimant, QueuedCall) and claimant.own_key:
+            if repeat := self._refusal_as_repeat(key, claimant):
+                return repeat
             key = self._choose_key(key, claimant)
             if claimant.leaves_lock_free and key == claimant.own_key:
                 self.cancel(key, claimant.unfit_twin)
             return self._reserve(key, claimant, seconds)._replace(key=key)
         return self._reserve(key, claimant, seconds)
+
+    def _refusal_as_repeat(self, key: str, call: QueuedCall) -> Reservation | None:
+        """The answer if an equal call has succeeded, unless this one has a reservation already."""
+        is_reserved = any(self._entries.kept_for(own, call.task_id) for own in (call.own_key, key))
+        if call.window is None or is_reserved:
+            return None
+        success = covering_success(self._entries, call.window)
+        if success is None:
+            return None
+        return Reservation(False, success, is_same_call=True, is_over=True, key=call.window.key)
 
     def _choose_key(self, key: str, call: QueuedCall) -> str:
         """The key to reserve, or to be refused: the lock's, or the call's own."""

@@ -79,7 +79,7 @@ def parse_refusal(answer: str, place: Place | None = None) -> Acquisition:
     )
 
 
-def parse_reservation(answer: str, keys: tuple[str, str]) -> Reservation:
+def parse_reservation(answer: str, keys: Sequence[str]) -> Reservation:
     """Parse the answer of reserve.lua. ``keys`` are those that it had to choose from."""
     which, *numbers, id_length, worker_length, texts = answer.encode().split(b" ", 11)
     is_reserved, pid, since_us, fencing_token, is_running, is_same_call, is_over, kept_us = numbers
@@ -88,9 +88,12 @@ def parse_reservation(answer: str, keys: tuple[str, str]) -> Reservation:
     task_id = texts[:id_end].decode()
     worker = texts[id_end:worker_end].decode()
     call = texts[worker_end:].decode()
+    holder = _holder(task_id, worker, pid, since_us, fencing_token)
+    if which == b"2":
+        holder = replace(holder, state="succeeded")
     return Reservation(
         is_reserved == b"1",
-        _holder(task_id, worker, pid, since_us, fencing_token),
+        holder,
         is_running=is_running == b"1",
         is_same_call=is_same_call == b"1",
         is_over=is_over == b"1",

@@ -4,6 +4,7 @@
 -- KEYS  lock             lock key
 -- KEYS  line             the lock's line
 -- KEYS  [own_key]        the call's own key
+-- KEYS  [record]         the call's successes
 -- ARGV  own_task_id      task id of the run
 -- ARGV  own_worker       host of the publisher
 -- ARGV  own_pid          pid of the publisher
@@ -13,19 +14,22 @@
 -- ARGV  [leaves_free]    1 to reserve the call's own key even if the lock is free
 -- ARGV  [unfit_holder]   task id of a run that is no reason to refuse, if it has the lock
 -- ARGV  [unfit_twin]     the same, if it has the call's own key
+-- ARGV  [own_due_us]     with a record: when the call is due
+-- ARGV  [window_us]      the length of its window
+-- ARGV  [covers_older]   1 if a success also covers the calls that were due before it started
 -- Returns  words with spaces between them, because a client reads a table more slowly. The holder
---          is the run that has the lock or the reservation now:
---            1     1 if the answer is about the call's own key, else 0
+--          is the run that has succeeded, or has the lock or the reservation now:
+--            1     the key that the answer is about: 0 for lock, 1 for own_key, 2 for record
 --            2     1 if it is reserved for the asking run, else 0
 --            3-5   the holder's pid, since in µs, and fencing token
 --            6     1 if the holder has taken the lock
 --            7     1 if the holder is the same call
---            8     1 if the holder's last run has ended, and the lock is kept for a minimum time
+--            8     1 if the holder's last run has ended, and the key is only kept for some time
 --            9     since when the lock is kept for a run in its queue, in µs, or 0
 --            10-11 the lengths in bytes of the holder's task id and worker
 --            12    the holder's task id, worker and call, joined
 
--- USES  replication same_call state kept
+-- USES  replication same_call state kept successes
 
 -- It reads fewer fields than read_entry(), as each takes time.
 local function read_briefly(key)
@@ -40,10 +44,17 @@ local function read_briefly(key)
   return entry
 end
 
+local function key_number(key)
+  if key == lock then
+    return "0"
+  end
+  return key == own_key and "1" or "2"
+end
+
 local function refuse(entry, holder)
   force_replication()
   local is_running = entry.state == "held" or entry.state == "guard"
-  return table.concat({entry.key == lock and "0" or "1", "0",
+  return table.concat({key_number(entry.key), "0",
     holder.pid, holder.since_us, holder.fencing_token, is_running and "1" or "0",
     is_same_call(holder.call, own_call) and "1" or "0", entry.kept_for == "time" and "1" or "0",
     kept_since(entry) or "0", #holder.task_id, #holder.worker,
@@ -65,6 +76,15 @@ local twin_id = own_key and redis.call("HGET", own_key, "task_id")
 local entry = read_briefly(twin_id == own_task_id and own_key or lock)
 local is_ours = entry.state == "kept" and entry.task_id == own_task_id
 local is_taken = entry.state ~= "free" and not is_ours
+
+-- A success comes first, because a repeat that is queued would only be skipped.
+if record and not is_ours then
+  local success = successes().covering(record, own_due_us, window_us, covers_older)
+  if success then
+    success.call = own_call
+    return refuse({key = record, kept_for = "time"}, success)
+  end
+end
 
 -- The fast path refuses a duplicate.
 if is_taken and yields_to(entry) then
@@ -106,6 +126,6 @@ end
 redis.call("HSET", entry.key, "owner_token", "", "heir", "",
   "task_id", own_task_id, "worker", own_worker, "pid", own_pid, "call", own_call,
   "since_us", entry.since_us, "fencing_token", entry.fencing_token, "hold_ms", keep_ms)
-return set_ttl(entry.key, keep_ms) or table.concat({entry.key == lock and "0" or "1", "1",
+return set_ttl(entry.key, keep_ms) or table.concat({key_number(entry.key), "1",
   own_pid, entry.since_us, entry.fencing_token, "0 1 0 0",
   #own_task_id, #own_worker, own_task_id .. own_worker}, " ")
