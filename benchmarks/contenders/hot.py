@@ -74,11 +74,7 @@ def new_app(broker_url: str, results_url: str | None = None) -> Any:
     app.conf.singleton_store_url = _store_url
     options = {"base": SingletonTask, "on_conflict": "wait", "lock_args": "sku"}
     app.task(ours, name="ours", shared=False, **options)
-    recipe = {
-        "lock_scope": "one_in_total",
-        "lock_duplicate_window": "1h",
-        "reject_on_worker_lost": True,
-    }
+    recipe = {"lock_idempotency_key": "number", "reject_on_worker_lost": True}
     app.task(ours, name="recipe", shared=False, **options, **recipe)
     for body in redis_py_lock, python_redis_lock, remembering, unrelated:
         app.task(body, name=body.__name__, shared=False)

@@ -95,11 +95,11 @@ def open_shop(broker_url, private_server, import_shop, launch_worker):
         "database_url": private_server.url(2),
     }
 
-    def open_shop(page, own_code):
-        shop = import_shop(f"{shop_of(page)}\napp.conf.update({settings!r})\n{own_code}")
+    def open_shop(page, own_code, edit=str, names=("one", "other")):
+        shop = import_shop(f"{edit(shop_of(page))}\napp.conf.update({settings!r})\n{own_code}")
         queue = settings["task_default_queue"]
-        workers = [launch_worker(shop, name, queue) for name in ("one", "other")]
-        assert all(worker.ready() for worker in workers)
+        shop.workers = [launch_worker(shop, name, queue) for name in names]
+        assert all(worker.ready() for worker in shop.workers)
         return shop
 
     return open_shop

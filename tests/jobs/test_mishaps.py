@@ -26,6 +26,7 @@ from waiting import DEADLINE, wait_until
 # after   once the process is no longer busy. For a queued call, that is the worker of its queue
 # hour    once the reservation has expired
 # lost    never, as in plain Celery
+# resend  it is lost too, but its caller can send it again a minute after it was due
 # error   delay() raises
 # fails   its body ends in the outage, so Celery cannot store its result. It may run again
 # ?       within a minute or after the visibility_timeout, because the task has no acks_late
@@ -34,32 +35,48 @@ from waiting import DEADLINE, wait_until
 TABLE = """
 where           recipe           killed         busy         purged     restart
 inside_delay    order            now/lost       now/after    now/now    now/error
+inside_delay    keyed_order      now/resend     now/after    now/now    now/error
 inside_delay    webhook          now/lost       now/after    now/now    now/error
+inside_delay    keyed_webhook    now/lost       now/after    now/now    now/error
 inside_delay    unique           hour/lost      after/after  now/now    now/error
 inside_delay    periodic         now/lost       now/after    now/now    now/error
 queued          order            -              now/after    now/lost   now/now
+queued          keyed_order      -              now/after    now/resend now/now
 queued          webhook          -              now/after    now/lost   now/now
+queued          keyed_webhook    -              now/after    now/lost   now/now
 queued          unique           -              after/after  hour/lost  now/now
 queued          periodic         -              now/after    now/lost   now/now
 just_received   order            now/minute     now/after    now/now    now/now
+just_received   keyed_order      now/minute     now/after    now/now    now/now
 just_received   webhook          now/minute     now/after    now/now    now/now
+just_received   keyed_webhook    now/minute     now/after    now/now    now/now
 just_received   unique           minute/minute  after/after  now/now    now/now
 just_received   periodic         now/?          now/after    now/now    now/now
 parked          order            now/minute     now/after    now/now    now/now
+parked          keyed_order      now/minute     now/after    now/now    now/now
 parked          webhook          now/minute     now/after    now/now    now/now
+parked          keyed_webhook    now/minute     now/after    now/now    now/now
 in_a_backlog    order            now/now        now/now      now/now    now/now
+in_a_backlog    keyed_order      now/now        now/now      now/now    now/now
 in_a_backlog    webhook          now/now        now/now      now/now    now/now
+in_a_backlog    keyed_webhook    now/now        now/now      now/now    now/now
 running         order            minute/minute  after/after  now/now    now/fails
+running         keyed_order      minute/minute  after/after  now/now    now/fails
 running         webhook          minute/minute  after/after  now/now    now/fails
+running         keyed_webhook    minute/minute  after/after  now/now    now/fails
 running         unique           minute/lost    after/after  now/now    now/fails
 running         periodic         minute/lost    after/after  now/now    now/fails
 finished        order            minute/now     after/now    now/now    now/now
+finished        keyed_order      minute/now     after/now    now/now    now/now
 finished        webhook          minute/now     after/now    now/now    now/now
+finished        keyed_webhook    minute/now     after/now    now/now    now/now
 finished        unique           minute/now     after/now    now/now    now/now
 finished        periodic         minute/now     after/now    now/now    now/now
 awaiting_retry  order            minute/minute  after/after  hour/lost  now/now
 awaiting_retry  releasing_order  now/minute     now/after    now/lost   now/now
+awaiting_retry  keyed_order      now/minute     now/after    now/resend now/now
 awaiting_retry  webhook          now/minute     now/after    now/lost   now/now
+awaiting_retry  keyed_webhook    now/minute     now/after    now/lost   now/now
 awaiting_retry  unique           minute/minute  after/after  hour/lost  now/now
 awaiting_retry  periodic         now/minute     now/after    now/lost   now/now
 """
@@ -154,9 +171,31 @@ def test_one_mishap_delays_one_call(new_scene, where, mishap, cells):
             assert scene.shop.app.tasks[name].holder("concert", "this").ttl_left > 3000
         # The manual names these two gaps, in which no success is recorded.
         may_run_again = this == "fails" or (where, mishap) == ("finished", "killed")
-        if "lock_duplicate_window" in RECIPES[name] and not may_run_again:
+        if scene.shop.app.tasks[name].lock_duplicate_window and not may_run_again:
             served = notes(f"{name} has served")
             assert len(served) == len(set(served)), f"{name} has run twice"
+
+
+@AT_NIGHT
+@pytest.mark.parametrize(
+    ("where", "mishap"), [scene.values[:2] for scene in scenes() if "resend" in str(scene.values)]
+)
+def test_a_buyer_who_keeps_clicking_gets_the_ticket_of_a_lost_order(new_scene, where, mishap):
+    scene = new_scene(["keyed_order"])
+    (task,) = scene.tasks
+    getattr(scene, where)()
+    give_up_at = time.monotonic() + mishaps.RETRY_DELAY + SECONDS["minute"] + SECONDS["now"]
+    getattr(scene, mishap)()
+    scene.add_free_worker()
+
+    ids = []
+    while not (ids and scene.is_served(ids[-1])):
+        assert time.monotonic() < give_up_at
+        ids.append(mishaps.publish(task, "this"))
+        time.sleep(0.5)
+
+    assert set(ids) == {scene.this[task.name], ids[-1]}
+    assert scene.shop.notes("keyed_order has served") == ["this"]
 
 
 @AT_NIGHT

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+from collections import Counter, defaultdict
+from functools import partial
 
 import pytest
 
@@ -19,20 +21,24 @@ import os
 import signal
 
 import redis
+from celery import current_task
 
 database = redis.Redis.from_url(app.conf.database_url, decode_responses=True)
 
 
 def begin(name):
-    while not database.exists("open"):
+    database.sadd("begun", name)
+    while not database.sismember("may end", name):
         time.sleep(0.01)
     if database.srem("to be killed", name):
         os.kill(os.getpid(), signal.SIGKILL)
     if database.srem("to fail", name):
         raise ConnectionError
+    if database.srem("to retry", name):
+        raise current_task.retry(countdown=0.1)
 
 
-def issue_ticket(event, buyer, order_id):
+def issue_ticket(event, buyer, order_id, details):
     begin(buyer)
     left = int(database.hget("stock", event))
     if not left:
@@ -42,9 +48,10 @@ def issue_ticket(event, buyer, order_id):
     return f"{event}, seat {database.rpush(event, buyer)}"
 
 
-def book_payment(event_id):
+def book_payment(event_id, payload):
     begin(event_id)
     database.rpush("payments", event_id)
+    return [event_id, payload]
 """
 
 
@@ -55,6 +62,11 @@ def recipe_in(page):
     return [ast.unparse(node) for node in (*task.decorator_list, task.args)]
 
 
+def add_parameter(text):
+    assert "details=None)" in text
+    return text.replace("details=None)", "details=None, notify=True)")
+
+
 def test_the_readme_has_the_recipe_of_the_guide():
     assert recipe_in(ROOT / "README.md") == recipe_in(GUIDE)
 
@@ -63,58 +75,83 @@ def test_the_readme_has_the_recipe_of_the_guide():
     ("broker", "count"),
     [row(IN_CI, "redis", 200), row(SLOW, "redis", 2000), row(SLOW, "rabbitmq", 2000)],
 )
-def test_buyers_who_click_twice_get_one_ticket_and_see_one_order(open_shop, count):
-    # Given tickets for three in four buyers, and pool processes that are killed before their sale
+def test_each_buyer_gets_one_ticket_and_sees_it_with_every_click(open_shop, count):
+    # Given a ticket for each buyer, orders that retry, and pool processes that are killed
     shop = open_shop(GUIDE, OWN_CODE)
     database = shop.database
     buyers = range(count)
-    tickets = count // 4
-    database.hset("stock", mapping=dict.fromkeys(EVENTS, tickets))
-    database.sadd("to be killed", 0, 10, count // 2)
-    clicks = {buyer: [] for buyer in buyers}
+    latecomers = range(count, count + 30)
+    database.hset("stock", mapping=Counter(EVENTS[buyer % 3] for buyer in buyers))
+    database.sadd("to be killed", 0, 10, count - 10)
+    database.sadd("to retry", *buyers[::7])
+    clicks = defaultdict(list)
 
-    def click(buyer):
-        clicks[buyer].append(shop.buy_ticket.delay(EVENTS[buyer % 3], buyer, f"order-{buyer}"))
+    def click(shop, buyers):
+        for buyer in buyers:  # all have the same order id, and no two clicks the same details
+            order = EVENTS[buyer % 3], buyer, "order-1", len(clicks[buyer])
+            clicks[buyer].append(shop.buy_ticket.delay(*order))
 
-    # When each clicks again: at once, when the lines are full, as they move, or after the order
-    for buyer in buyers:
-        click(buyer)
-        if buyer % 4 == 0:
-            click(buyer)
-    for buyer in buyers[1::4]:
-        click(buyer)
-    database.set("open", 1)
-    for buyer in buyers[2::4]:
-        click(buyer)
-    for buyer in buyers[3::4]:
-        shop.outcome(clicks[buyer][0], DEADLINE)
-        click(buyer)
-    seen = {buyer: {shop.outcome(each, DEADLINE) for each in clicks[buyer]} for buyer in buyers}
+    def answers():
+        return {buyer: {each.get(timeout=DEADLINE) for each in clicks[buyer]} for buyer in clicks}
+
+    # When they click while the lines stand, as they move, and on both sides of a deploy
+    early = buyers[: count // 2]
+    database.sadd("may end", *early)
+    click(shop, sorted([*early] * 2))
+    answers()
+    click(shop, sorted([*buyers] * 2))
+    new_shop = open_shop(GUIDE, OWN_CODE, add_parameter, names=("new", "newer"))
+    click(new_shop, buyers)
+    for worker in shop.workers:
+        worker.kill("SIGTERM")
+    database.sadd("may end", *buyers, *latecomers)
+    click(new_shop, buyers)
+    answers()
+    click(new_shop, [*buyers, *latecomers])
 
     # Then
-    seats = {buyer: set() for buyer in buyers}
+    seats = defaultdict(set)
     for event in EVENTS:
-        assert database.llen(event) == tickets
         for number, buyer in enumerate(database.lrange(event, 0, -1), 1):
             seats[int(buyer)].add(f"{event}, seat {number}")
-    assert [buyer for buyer in buyers if len(seats[buyer]) > 1] == []
-    assert seen == {buyer: seats[buyer] or {"sold out"} for buyer in buyers}
-    assert [buyer for buyer in buyers if buyer % 4 < 2 and not clicks[buyer][1].is_duplicate] == []
-    assert not database.exists("to be killed")
+    assert [buyer for buyer in buyers if len(seats[buyer]) != 1] == []
+    assert answers() == seats | {buyer: {"sold out"} for buyer in latecomers}
+    assert [buyer for buyer in buyers if not clicks[buyer][-1].is_duplicate] == []
+    assert not database.exists("to be killed", "to retry")
 
 
 def test_each_webhook_is_booked_once_although_it_is_repeated_fails_or_is_killed(open_shop):
     shop = open_shop(GUIDE, OWN_CODE)
     database = shop.database
-    events = [f"evt_{number:02}" for number in range(30)]
-    database.sadd("to fail", *events[::3])
+    events = [f"evt_{number:03}" for number in range(200)]
+    failing = events[::10]
+    database.sadd("to fail", *failing)
     database.sadd("to be killed", events[1])
+    deliveries = defaultdict(list)
 
-    for _ in ("while the first delivery runs", "after it"):
-        deliveries = [shop.handle_webhook.delay(event) for event in events for _ in range(3)]
-        database.set("open", 1)
-        for delivery in deliveries:
-            wait_until(delivery.ready, "the delivery has ended")
+    def deliver(event):
+        payload = {"attempt": len(deliveries[event])}
+        deliveries[event].append(shop.handle_webhook.delay(event, payload))
 
-        assert sorted(database.lrange("payments", 0, -1)) == events
+    # All three deliveries of a failing event arrive during its first run, and no later one.
+    for event in events:
+        deliver(event)
+        if event in failing:
+            wait_until(partial(database.sismember, "begun", event), "it is running")
+            deliver(event)
+        deliver(event)
+        database.sadd("may end", event)
+    for event in events:
+        if event in failing:
+            with pytest.raises(ConnectionError):
+                deliveries[event].pop(0).get(timeout=DEADLINE)
+        else:
+            deliveries[event][0].get(timeout=DEADLINE)
+            deliver(event)
+
+    for event in events:
+        first, *others = (delivery.get(timeout=DEADLINE) for delivery in deliveries[event])
+        assert first[0] == event
+        assert others == [first] * len(others)
+    assert sorted(database.lrange("payments", 0, -1)) == events
     assert not database.exists("to fail", "to be killed")

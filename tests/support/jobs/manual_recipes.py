@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 import ast
+from pathlib import Path
 from typing import Any
 
 from pages import ROOT, blocks
 
+_GUIDES = ROOT / "docs" / "how-to"
+_ORDERS = _GUIDES / "orders-and-webhooks.md"
+#: Apps still have these recipes, which are without an idempotency key.
+_ORDERS_OF_0_4 = ROOT / "tests" / "releases" / "e0059ed" / "pages" / _ORDERS.name
 
-def _options(guide: str, task: str) -> dict[str, Any]:
+
+def _options(page: Path, task: str) -> dict[str, Any]:
     """The keywords in the decorator of a guide's task, except for ``base``."""
-    page = ROOT / "docs" / "how-to" / guide
     (text,) = (block.text for block in blocks(page) if f"def {task}(" in block.text)
     (function,) = (node for node in ast.parse(text).body if getattr(node, "name", "") == task)
     keywords = function.decorator_list[0].keywords
     return {word.arg: ast.literal_eval(word.value) for word in keywords if word.arg != "base"}
 
 
-_ORDER = _options("orders-and-webhooks.md", "buy_ticket")
+_ORDER = _options(_ORDERS_OF_0_4, "buy_ticket")
 RECIPES = {
+    "keyed_order": _options(_ORDERS, "buy_ticket"),
+    "keyed_webhook": _options(_ORDERS, "handle_webhook"),
     "order": _ORDER,
     "releasing_order": {**_ORDER, "lock_on_retry": "release"},
-    "webhook": _options("orders-and-webhooks.md", "handle_webhook"),
-    "unique": _options("deduplicate.md", "rebuild_index"),
-    "periodic": _options("periodic-tasks.md", "refresh_prices"),
+    "webhook": _options(_ORDERS_OF_0_4, "handle_webhook"),
+    "unique": _options(_GUIDES / "deduplicate.md", "rebuild_index"),
+    "periodic": _options(_GUIDES / "periodic-tasks.md", "refresh_prices"),
 }

@@ -92,4 +92,6 @@ def set_up(settings, recipes):
     if settings.get("exits_without_broker"):
         app.steps["consumer"].add(ExitWithoutBroker)
     for name, options in recipes.items():
+        if "lock_idempotency_key" in options:
+            options = {**options, "lock_idempotency_key": "who"}
         app.task(work, name=name, base=SingletonTask, bind=True, **options)

@@ -10,7 +10,7 @@ from celery import states
 from celery_singleton_lock import locks
 from waiting import wait_until
 
-SLOTS = 5
+SLOTS = 7
 #: Seconds for which Redis is down.
 OUTAGE = 3.0
 #: Seconds until a retry is due, in which the mishap has to begin.
