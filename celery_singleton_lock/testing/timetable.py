@@ -165,12 +165,11 @@ class Timetable:
 
     def shared_result(self, task_id: str) -> _Shared | None:
         """The result for a duplicate of this call; ``None`` unless it is put off or recorded."""
-        if waiting := self._results.get(task_id):
-            return _Shared(waiting)
-        if task_id not in self._successes:
-            return None
-        result, expires_at = self._successes[task_id]
-        return _Shared(result) if self._now < expires_at else None
+        if task_id in self._successes:
+            result, expires_at = self._successes[task_id]
+            return _Shared(result) if self._now < expires_at else None
+        waiting = self._results.get(task_id)
+        return _Shared(waiting) if waiting else None
 
     def add_simulated(self, task_id: str) -> None:
         """Give the task of ``held()`` a result, which its repeats get."""

@@ -139,6 +139,16 @@ def test_in_the_kit_nobody_waits_for_a_simulated_task(kit):
         task.delay("evt").get(timeout=1)
 
 
+def test_in_the_kit_a_queued_repeat_may_have_the_first_id(kit):
+    task = kit.tasks["one_in_total"]
+    first = task.delay("evt")
+
+    with queued(kit):
+        repeat = task.apply_async(("evt",), task_id=first.id)
+
+    assert repeat.get() == first.get()
+
+
 def test_in_the_kit_a_queued_delivery_runs_after_one_that_fails(kit):
     with queued(kit):
         results = [kit.tasks["one_running"].delay("evt", what) for what in ("fail", "a", "b")]
