@@ -45,7 +45,9 @@ def order(office, *script):
 
 def is_repeat_skipped(office):
     office.ran.clear()
-    order(office)
+    office.buy.delay("gig", "Bob's")
+    if office.queued():
+        office.run()
     assert not office.queued()
     return not office.ran
 
