@@ -36,7 +36,7 @@ from ..locking.canonical import are_plain
 from ..locking.keys import first_call_key, key_digest, key_with_headers, queued_key, success_key
 from ..locking.stores.base import UNSTORED, UNSURE, Reservation, Window
 from ..locking.stores.calls import QueuedCall
-from ..messages.delivery import new_message_id
+from ..messages.delivery import new_message_id, publish_time, read_message_id
 from ..messages.headers import ALSO_RESERVED, RESERVED
 from ..messages.window import new_window
 from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
@@ -215,6 +215,8 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
             feature.on_publish(call, headers)
             message = feature.message_options(task, call, message)
         message = {**message, "headers": headers}
+    if call.options.answers_late_repeats:
+        message = signed(message)  # already now, because its id says when it is due
 
     def send_signed(**more: Any) -> Any:
         return send(**signed({**message, **more}))
@@ -317,8 +319,9 @@ def _seconds_until_moment(app: Any, moment: Any) -> float:
 
 
 def _due_time(task: Any, message: Mapping[str, Any]) -> float:
-    """When a call that is published now is due, in seconds since the epoch."""
-    return time.time() + seconds_until(task.app, message.get("eta"), message.get("countdown"))
+    """When the call of a signed message is due, in seconds since the epoch."""
+    published_at = publish_time(read_message_id(message)) or time.time()
+    return published_at + seconds_until(task.app, message.get("eta"), message.get("countdown"))
 
 
 def _life(task: Any, options: LockOptions, message: Mapping[str, Any]) -> float:
