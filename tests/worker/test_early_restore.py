@@ -47,7 +47,7 @@ def listed(client):
 
 @for_each("pool", prefork=IN_CI, threads=SLOW)
 def test_every_kind_of_waiting_message_is_redelivered_soon_after_its_worker_is_killed(
-    start_worker, kill_settings, sender, client, history, new_label, pool
+    start_worker, kill_settings, sender, client, history, new_label, held_locks, pool
 ):
     def send(task, *args, **options):
         return sender.send_task(task.name, args, **options)
@@ -97,8 +97,10 @@ def test_every_kind_of_waiting_message_is_redelivered_soon_after_its_worker_is_k
     started = [run.task_id for run in history.runs(held, freed, due, later, free)]
     assert sorted(started) == sorted(ids - {delayed.id, waiting["joined"].id})
     assert (running.id in heir.logs()) == bool(restarts)
-    heir.kill()  # or the copy would start next
+    # Celery stores a result before the lock is released, so a kill could come between the two.
     lock = share_late.lock(busy)
+    wait_until(lambda: held_locks() == [lock.key], "only the dead worker has a lock")
+    heir.kill()  # or the copy would start next
     Locks(share_late.app).force_release(lock.key, share_late.holder(busy))  # its holder is dead
 
 
