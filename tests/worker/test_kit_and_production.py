@@ -13,6 +13,9 @@ from celery_singleton_lock.testing import fresh_locks, held, let_time_pass, queu
 from keyed_tasks import define
 from waiting import DEADLINE, wait_until
 
+# The kit finds an eager canvas by the names of Celery's local variables.
+pytestmark = pytest.mark.by_version
+
 #: How a repeat is sent → what it gets under "one_in_total". Under "one_running", all have own ids.
 REPEATS = {
     "delay": (lambda call, other: call.delay(), "first id"),
