@@ -244,6 +244,21 @@ def test_a_worker_stores_the_first_result_unless_steps_wait_for_it(box_office, h
     assert (len(office.ran), office.buy.on_success.call_count) == (1, 1)
 
 
+@pytest.mark.parametrize("accident", ["its message comes again", "its process dies"])
+def test_an_answered_repeat_does_not_become_the_first_call(keyed, accident):
+    first = place(keyed)
+    repeat = keyed.buy.apply_async(ORDER, task_id=str(uuid4()))
+    request = keyed.run()
+
+    if accident == "its process dies":
+        keyed.report_death(request)
+    else:
+        keyed.redeliver(request.message)
+
+    _, record = entry(keyed, "succeeded")
+    assert (record.task_id, repeat.result) == (first.id, "seat 7")
+
+
 @pytest.mark.parametrize(("does_recover", "state"), [(True, "SUCCESS"), (False, "REVOKED")])
 def test_a_worker_that_cannot_read_the_first_result_tries_again(keyed, does_recover, state):
     place(keyed)

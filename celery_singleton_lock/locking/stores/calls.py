@@ -88,6 +88,9 @@ class Success(NamedTuple):
 
     def record_in(self, store: KnowsCalls) -> None:
         """Record it, without a release."""
+        is_known_only_from_result = not self.run.fencing_token
+        if is_known_only_from_result and store.find_success(self.window):
+            return  # it may be a repeat that was given the result of that success
         store.record_success(self.window, self.run)
         if self.retry_key:
             store.record_success(self.window._replace(key=self.retry_key), self.run)
