@@ -98,6 +98,10 @@ def replacement():
 
 
 def _end(self, label, ending):
+    if ending == "hard time limit":
+        # Celery sends SIGTERM, and SIGKILL 0.1 s later. On a busy machine, it would be luck whether
+        # this process sends task_postrun in between.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
     _note("body", self.request, args=[label, ending])
     if ending == "error":
         raise ValueError("as planned")
