@@ -30,6 +30,7 @@ from .locking.threads import to_the_end
 from .mutexes import new_mutex
 from .options.limits import parse_limit
 from .options.lock_options import LockOptions, is_enabled, longest_wait, parse_seconds
+from .options.names import is_unset
 from .options.parsing import is_task_lock, named_lock_options
 from .options.policies import CUT_SHORT, DEFAULT_BLOCKING_TIMEOUT
 
@@ -356,6 +357,8 @@ class Lock:
 
 
 def _as_seconds(wait_timeout: float | timedelta | str) -> float:
+    if is_unset("wait_timeout", wait_timeout):
+        return 0.0
     if isinstance(wait_timeout, str):
         return parse_seconds(wait_timeout, "wait_timeout", may_be_zero=True) or 0.0
     return wait_timeout.total_seconds() if isinstance(wait_timeout, timedelta) else wait_timeout
@@ -399,9 +402,11 @@ def lock(
             f"The first argument of lock() must be the Celery app, not a {type(app).__name__}. "
             'For example: lock(app, "inventory", sku)'
         )
+    if is_unset("lock_limit", lock_limit):
+        lock_limit = 1
     limit = parse_limit(lock_limit, "lock_limit of lock()")
     options = named_lock_options(app, lock_name, len(args), limit)
-    if wait_timeout is not None:
+    if not is_unset("wait_timeout", wait_timeout):
         seconds = parse_seconds(wait_timeout, "wait_timeout of lock()", may_be_zero=True)
         options = replace(options, lock_wait_timeout=seconds)
     new_lock = Lock(app, options, args, {})

@@ -25,7 +25,7 @@ from ..state import StateKey
 from .combinations import describe_contradiction
 from .limits import LONGEST as LONGEST
 from .limits import as_count, parse_rates, read_duration
-from .names import DEDUPLICATING_SCOPES, SETTINGS, second_name, setting_name
+from .names import DEDUPLICATING_SCOPES, SETTINGS, is_unset, second_name, setting_name
 from .policies import POLICIES, OnConflict, Policy, names_for_callables
 
 #: The values of ``lock_scope``. ``registry.register`` adds those of the features.
@@ -357,7 +357,8 @@ def own_setting(app: Any, name: str) -> Any:
             if spelling in layer:
                 found.setdefault(spelling, layer[spelling])
     if found and app.namespace:
-        return app.conf.get(name)  # Celery knows which of the two names comes first
+        found = {name: app.conf.get(name)}  # Celery knows which of the two names comes first
+    found = {spelling: value for spelling, value in found.items() if not is_unset(name, value)}
     value = found.get(name)
     upper = found.get(second)
     if upper is None:

@@ -11,7 +11,7 @@ from types import NoneType
 from typing import Any
 
 from ..errors import ConfigurationError, SingletonError
-from ..escaping import short_repr, shorten
+from ..escaping import short_repr, shorten, strip_quotes
 from ..internals import is_of_package
 
 #: Where a bound task class keeps the options that its user has set. Its attributes show effective
@@ -115,13 +115,28 @@ _IN_MESSAGES = re.compile(
 )
 
 
+def is_unset(name: str, value: Any) -> bool:
+    """Whether an option or a setting is ``None``, or empty, as after ``NAME=`` in a .env file."""
+    # An empty prefix is part of today's keys. An empty idempotency key has to remain an error,
+    # or orders would silently run twice.
+    if name in ("singleton_key_prefix", "lock_idempotency_key"):
+        return value is None
+    if isinstance(value, list):
+        return value == [""]  # what split(",") makes of empty text
+    if not isinstance(value, str):
+        return value is None
+    if name == "lock_name":
+        return value == ""  # white space and quotes are part of today's keys
+    return strip_quotes(value) == ""
+
+
 def declared_option(task_class: Any, option: str) -> Any:
     """What the user has set for an option, on the task or on a base; ``None`` if nothing."""
     for owner in task_class.__mro__:
         # Binding overwrites a class's attributes with effective values, defaults included.
         # Subclasses inherit only what the user has set, which is saved under DECLARED.
         value = vars(owner).get(DECLARED, vars(owner)).get(option)
-        if value is not None:
+        if not is_unset(option, value):
             # A callable may be wrapped in staticmethod(), because an instance would pass itself to
             # a plain function.
             return value.__func__ if isinstance(value, staticmethod) else value

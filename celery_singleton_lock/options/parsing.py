@@ -340,9 +340,7 @@ class _Reader:
 
     def lock_name(self) -> str | None:
         value, origin = self.read("lock_name")
-        if value is None:
-            return None
-        if isinstance(value, str) and value:
+        if value is None or isinstance(value, str):
             return value
         raise ConfigurationError(f"{origin} must be a non-empty string, not {short_repr(value)}")
 

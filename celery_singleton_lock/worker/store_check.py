@@ -31,14 +31,17 @@ RETRY_IF_DOWN = 1.0
 #: The same if it is set up wrongly.
 RETRY_IF_WRONG = 5.0
 
-#: Errors with which a Redis answers while it is full, busy or incomplete.
+#: Errors with which a Redis answers while it is full, busy or incomplete, or over its plan's quota.
 _TRANSIENT_ERRORS = re.compile(
     r"\b(OOM|maxmemory|BUSY|MISCONF|CLUSTERDOWN|MASTERDOWN|TRYAGAIN|NOREPLICAS)\b"
+    r"|max number of clients|(connections|quota|limit) exceeded"
 )
-#: Errors that count as a failure to connect, although a server has answered.
+#: Errors that count as a failure to connect, although a server has answered. Each has a space,
+#: because the text also names the user's hosts and classes, and any single word can be in those.
 _SETUP_ERRORS = re.compile(
-    r"invalid (username-)?password|without any password|[Aa]uthenticat|has no master named"
-    r"|CERTIFICATE_|WRONG_VERSION_NUMBER|Protocol Error|DB index|unknown command"
+    r"invalid (username-)?password|without any password|has no master named"
+    r"|[Aa]uthentication required|already authenticated"
+    r"|SSL: \w*(CERTIFICATE_|WRONG_VERSION_NUMBER)|Protocol Error|DB index|unknown command"
     r"|is (not )?a (Redis|replica)|returned no credentials"
 )
 
@@ -49,7 +52,8 @@ def is_outage(error: Exception) -> bool:
         return False
     text = str(error)
     if error.is_refused:
-        return bool(_TRANSIENT_ERRORS.search(text))
+        answer = text.split(" refused: ", maxsplit=1)[-1]  # without the server's address
+        return bool(_TRANSIENT_ERRORS.search(answer))
     return not _SETUP_ERRORS.search(text)
 
 

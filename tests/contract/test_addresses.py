@@ -91,6 +91,15 @@ def test_always_eager_never_replaces_an_explicit_store_url(nowhere):
     assert str(locks.store) == f"redis://{nowhere}/0"
 
 
+@pytest.mark.parametrize("setting", ["broker", "result_backend"])
+def test_a_global_key_prefix_of_none_is_no_prefix(server, setting):
+    url = {setting.replace("broker", "broker_url"): with_password(server, 0)}
+    locks = locks_of(**url, **{f"{setting}_transport_options": {"global_keyprefix": None}})
+
+    assert locks.address.key_prefix == "singleton:"
+    locks.store.close()
+
+
 def test_the_brokers_global_key_prefix_is_prepended_to_lock_keys(server):
     locks = locks_of(
         broker_url=with_password(server, 0),

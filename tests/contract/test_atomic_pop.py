@@ -28,6 +28,7 @@ EXCHANGE = Exchange('shop/"ü"')
 OPTIONS = {
     "defaults": {},
     "prefix": {"global_keyprefix": "shop:"},
+    "unset-prefix": {"global_keyprefix": None},
     "own-keys": {"unacked_key": "held", "unacked_index_key": "held-since"},
     "own-steps": {"sep": ":", "priority_steps": list(range(10))},
     "sorted": {"queue_order_strategy": "sorted"},
@@ -120,7 +121,7 @@ def test_messages_come_in_kombus_order_and_are_recorded_as_by_kombu(new_worker, 
             client.restore(key, 0, value)
         worker = new_worker(options, has_backlog=has_backlog)
         order = worker.receive(len(sent))
-        prefix = worker.channel.global_keyprefix
+        prefix = worker.channel.global_keyprefix or ""
         entries = client.hgetall(prefix + worker.channel.unacked_key)
         tags = client.zrange(prefix + worker.channel.unacked_index_key, 0, -1)
         return order, [(tag, json.loads(entries[tag])) for tag in tags]

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
+import redis
 from celery import Celery
 
 from celery_singleton_lock import StoreError
@@ -27,6 +30,8 @@ from celery_singleton_lock.worker.store_check import is_outage
         ("redis://{server}/99", "PING", False),
         ("redis+cluster://{server}", "PING", False),
         ("redis+sentinel://{server}/locks", "PING", False),
+        ("redis+sentinel://{server}/locks", "CONFIG SET requirepass secret", False),
+        ("redis+cluster://{server}", "CONFIG SET requirepass secret", False),
     ],
 )
 def test_only_a_wrong_setup_stops_a_worker(private_server, nowhere, url, command, is_waited_out):
@@ -40,6 +45,61 @@ def test_only_a_wrong_setup_stops_a_worker(private_server, nowhere, url, command
 
     locks.store.close()
     assert is_outage(caught.value) is is_waited_out, caught.value
+
+
+def error_of_check(url):
+    locks = AppLocks.of(Celery(set_as_current=False, changes={"singleton_store_url": url}))
+    with pytest.raises(StoreError) as caught:
+        locks.check()
+    return caught.value
+
+
+WORDS = ["authentication", "ClientAuthenticationError", "AuthenticationError", "noauth"]
+WORDS += ["wrongpass", "CERTIFICATE_STORE", "WRONG_VERSION_NUMBER", "BUSY", "OOM", "maxmemory"]
+
+
+@pytest.mark.parametrize("word", WORDS)
+def test_a_store_that_is_down_is_waited_for_whatever_its_address_is(word):
+    error = error_of_check(f"unix:///missing/{word}.sock")
+
+    assert is_outage(error), error
+    assert "password" not in str(error)
+
+
+@pytest.mark.parametrize("word", WORDS)
+def test_a_failing_credential_provider_is_waited_for_whatever_it_raises(
+    private_server, monkeypatch, word
+):
+    fault = type(word, (Exception,), {})
+    monkeypatch.setattr("token_provider.fetch", Mock(side_effect=fault))
+
+    error = error_of_check(f"{private_server.url()}?credential_provider=token_provider.Tokens")
+
+    assert word in str(error)
+    assert is_outage(error), error
+
+
+@pytest.mark.parametrize("word", WORDS)
+@pytest.mark.parametrize(
+    ("answer", "is_waited_out"),
+    [
+        ("max concurrent connections exceeded", True),
+        ("max daily request limit exceeded. Limit: 10000", True),
+        ("DB capacity quota exceeded", True),
+        ("max number of clients + cluster connections reached", True),
+        ("this user has no permissions to run the 'evalsha' command", False),
+    ],
+)
+def test_only_its_answer_decides_whether_a_refusal_is_waited_out(
+    monkeypatch, word, answer, is_waited_out
+):
+    refuse = Mock(side_effect=redis.ResponseError(answer))
+    monkeypatch.setattr(redis.UnixDomainSocketConnection, "connect", refuse)
+
+    error = error_of_check(f"unix:///missing/{word}.sock")
+
+    assert error.is_refused
+    assert is_outage(error) is is_waited_out, error
 
 
 def test_a_store_of_the_users_own_is_waited_for_unless_it_refuses():

@@ -302,7 +302,7 @@ def test_the_setting_is_the_default_and_takes_several_names(site, value):
     assert site.task(lock_headers=(), name="other").lock_headers == ()
 
 
-@pytest.mark.parametrize("value", ["", 7, True, [None], {"a": 1}, len, "eta", "singleton_key"])
+@pytest.mark.parametrize("value", [",", 7, True, [None], {"a": 1}, len, "eta", "singleton_key"])
 def test_what_is_no_header_of_a_caller_is_refused(site, value):
     with pytest.raises(ConfigurationError, match="lock_headers of task index"):
         site.task(lock_headers=value)

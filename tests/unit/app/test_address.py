@@ -217,7 +217,7 @@ def test_the_settings_decide_how_many_replicas_confirm_a_lock(settings, confirme
     assert find_store(an_app(**settings)).new_store()._endpoint.confirmed_by == confirmed_by
 
 
-@pytest.mark.parametrize("value", [-1, True, "one", "", 1.5])
+@pytest.mark.parametrize("value", [-1, True, "one", 1.5])
 def test_the_error_for_a_wrong_number_of_replicas_names_the_setting(value):
     with pytest.raises(ConfigurationError, match="The setting singleton_store_confirm"):
         find_store(an_app(singleton_store_url="redis://locks", singleton_store_confirm=value))

@@ -84,7 +84,7 @@ def test_each_spelling_of_a_rate_is_parsed(written, meant):
 @pytest.mark.parametrize(
     ("written", "advice"),
     [
-        *((rate, 'such as "100/m"') for rate in ("", "fast", "10/y", "-1/s", "1/s, 5/m", True)),
+        *((rate, 'such as "100/m"') for rate in ("fast", "10/y", "-1/s", "1/s, 5/m", True)),
         *((rate, 'such as "100/m"') for rate in ((100, 60), {"m": 100}, math.inf, "10/M")),
         ("0/s", "singleton pause"),
         ("100001/d", "at most 100000"),

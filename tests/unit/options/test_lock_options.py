@@ -61,7 +61,7 @@ def test_priorities_are_off_by_default_and_make_calls_wait(app):
     assert (by_priority.lock_order, by_priority.on_conflict) == ("priority", "wait")
 
 
-@pytest.mark.parametrize("value", ["priorities", "", True, ("priority",)])
+@pytest.mark.parametrize("value", ["priorities", True, ("priority",)])
 def test_lock_order_has_two_values(app, value):
     with pytest.raises(ConfigurationError, match="must be 'arrival' or 'priority'"):
         bound(app, lock_order=value)
@@ -79,7 +79,7 @@ def test_a_task_with_a_wrong_option_raises_on_every_call(app):
             getattr(task, call)()
 
 
-@pytest.mark.parametrize("value", ["maybe", "", "None", 2])
+@pytest.mark.parametrize("value", ["maybe", "None", 2])
 def test_singleton_enabled_must_be_a_boolean(app, value):
     app.conf.singleton_enabled = value
 
@@ -362,7 +362,7 @@ WRONG_OPTIONS = [
     ({"lock_wait_timeout": -1}, r"lock_wait_timeout of task shop\.buy"),
     ({"on_conflict": "skipp"}, "on_conflict of task shop.buy .*Did you mean skip"),
     ({"on_conflict": 3}, "on_conflict"),
-    ({"lock_name": ""}, "lock_name"),
+    ({"lock_name": 0}, "lock_name"),
     ({"lock_name": 5}, "lock_name"),
     ({"lock_args": "skuu"}, "lock_args of task shop.buy names 'skuu', but the task takes"),
     ({"lock_args": 5}, "lock_args"),

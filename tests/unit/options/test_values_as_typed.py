@@ -11,8 +11,8 @@ from celery import Celery
 
 from celery_singleton_lock import ConfigurationError, SingletonTask, lock, locks
 from celery_singleton_lock.app.address import find_store
-from celery_singleton_lock.options.lock_options import is_enabled, longest_wait
-from celery_singleton_lock.options.names import ATTRIBUTES
+from celery_singleton_lock.options.lock_options import is_enabled, longest_wait, own_setting
+from celery_singleton_lock.options.names import ATTRIBUTES, SETTINGS
 from celery_singleton_lock.testing import fresh_locks
 from celery_singleton_lock.worker.startup_warnings import warnings_on_setup
 
@@ -27,7 +27,9 @@ def effective(app, **options):
     def buy():
         """Does nothing."""
 
-    task = app.task(base=SingletonTask, shared=False, lazy=False, lock_args=(), **options)(buy)
+    task = app.task(base=SingletonTask, shared=False, lazy=False, **{"lock_args": ()} | options)(
+        buy
+    )
     return {name: repr(getattr(task, name)) for name in ATTRIBUTES}
 
 
@@ -66,13 +68,73 @@ def test_locking_can_be_switched_with_text(is_on, values):
     assert {is_enabled(new_app(singleton_enabled=value)) for value in values} == {is_on}
 
 
-@pytest.mark.parametrize("text", ["", "None", "maybe", "1,000", "1h 30", "5M", "-5", "inf"])
+@pytest.mark.parametrize("text", ["None", "maybe", "1,000", "1h 30", "5M", "-5", "inf"])
 @pytest.mark.parametrize("name", ["lock_ttl", "longest_wait", "enabled", "on_conflict"])
 def test_the_error_for_an_ambiguous_text_names_the_setting_as_it_was_spelt(name, text):
     upper = f"SINGLETON_{name.upper()}"
     for namespace, spelt in [(None, upper.lower()), (None, upper), ("CELERY", f"CELERY_{upper}")]:
         with pytest.raises(ConfigurationError, match=f"The setting {spelt} must be"):
             effective(new_app(namespace, **{spelt: text}))
+
+
+EMPTY = ["", " ", "\r", '""', "''"]
+
+
+@pytest.mark.parametrize("empty", EMPTY, ids=repr)
+@pytest.mark.parametrize("option", sorted({*ATTRIBUTES} - {"lock_idempotency_key"}))
+def test_an_empty_option_is_not_set(option, empty):
+    expected = effective(new_app(), **{option: None})
+    if option == "lock_name" and empty:  # it has always been part of the keys
+        expected["lock_name"] = repr(empty)
+
+    assert effective(new_app(), **{option: empty}) == expected
+
+
+@pytest.mark.parametrize("empty", EMPTY, ids=repr)
+@pytest.mark.parametrize("name", sorted({*SETTINGS} - {"singleton_key_prefix"}))
+def test_an_empty_setting_is_not_set(name, empty):
+    upper = name.upper()
+    for namespace, spelt in [(None, name), (None, upper), ("CELERY", f"CELERY_{upper}")]:
+        app = new_app(namespace, result_backend="redis://results", **{spelt: empty})
+
+        assert effective(app) == effective(new_app())
+        assert find_store(app).key_prefix == "singleton:"
+        assert own_setting(app, name) is None
+
+
+@pytest.mark.parametrize("option", ["lock_rate", "lock_headers", "lock_args"])
+def test_an_empty_list_of_values_is_not_set(option):
+    empty = ""
+
+    assert effective(new_app(), **{option: empty.split(",")}) == effective(
+        new_app(), **{option: None}
+    )
+
+
+@pytest.mark.parametrize("empty", [*EMPTY, [""]], ids=repr)
+def test_an_empty_idempotency_key_does_not_switch_it_off(empty):
+    with pytest.raises(ConfigurationError, match="lock_idempotency_key of task"):
+        effective(new_app(), lock_idempotency_key=empty)
+
+
+def test_an_empty_value_hides_neither_a_setting_nor_its_other_spelling():
+    app = new_app(singleton_lock_ttl=60, SINGLETON_LOCK_TTL="")
+
+    assert effective(app, lock_ttl="")["lock_ttl"] == "60.0"
+
+
+def test_an_empty_key_prefix_is_still_no_prefix():
+    app = new_app(singleton_store_url="memory://", singleton_key_prefix="")
+
+    assert find_store(app).key_prefix == ""
+
+
+def test_a_manual_lock_has_its_defaults_for_empty_values():
+    app = new_app(singleton_store_url="memory://", singleton_lock_wait_timeout=5)
+
+    assert (
+        lock(app, "stock", lock_limit="", wait_timeout="")._options == lock(app, "stock")._options
+    )
 
 
 def test_settings_in_upper_case_are_read_and_can_be_changed_for_a_test():

@@ -64,7 +64,7 @@ def check_tls(connection_kwargs: Mapping[str, Any], is_tls: bool) -> None:
 
 
 #: Parts of errors: the server wants a password, or it does not understand a TLS handshake.
-_WANTS_PASSWORD = ("noauth", "authenticat", "wrongpass", "invalid username-password")
+_WANTS_PASSWORD = ("authentication required", "already authenticated", "invalid username-password")
 _SPEAKS_NO_TLS = ("timeout connecting", "timed out", "wrong version number", "wrong_version_number")
 
 
