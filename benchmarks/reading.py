@@ -1,6 +1,6 @@
 """What it costs to read a Redis queue by a script: ``python -m benchmarks.reading``.
 
-A worker does so while its line is longer than its prefetch limit. The baseline is the same worker
+A worker does so while its line grows beyond its prefetch limit. The baseline is the same worker
 on a broker that refuses the script, so that kombu reads with BRPOP. The program exits with 1 if
 three quarters of the rounds exceed a limit, because a single round says little on a busy machine.
 """
@@ -56,6 +56,7 @@ def measure(uses_script: bool) -> Iterator[tuple[str, float]]:
         delays = list(_delays(site))
         yield USUAL_START, statistics.median(delays)
         yield LATE_START, statistics.quantiles(delays, n=10)[-1]
+        site.publish("limit_1", [(0, 20, 0.0)])  # it polls for only ten seconds after the last one
         yield from _at_rest(worker, broker)
         for name, (task, calls) in FLOODS.items():
             worker.process.send_signal(signal.SIGSTOP)

@@ -48,12 +48,13 @@ class Worker:
         self.hub = None
         self.initial_prefetch_count = 4
         self.parked = 0
+        self.is_line_growing = True
         self.received = []
         queues = [Queue(name, EXCHANGE, name, no_ack=name in no_ack) for name in NAMES]
         self.task_consumer = Consumer(self.channel, queues, on_message=self.received.append)
         broker = open_broker(self.app, connection)
         broker.start(self)
-        broker.protect_reads(lambda: self.parked, lambda: has_backlog)
+        broker.protect_reads(lambda: self.parked, lambda: has_backlog, lambda: self.is_line_growing)
         self.task_consumer.consume()
 
     def publish(self, body="order", queue="orders", **options):
@@ -245,6 +246,19 @@ def test_without_a_backlog_kombu_reads_until_waiting_runs_would_fill_a_plain_wor
 
     assert calls(client, "eval", "evalsha") == uses_script
     assert client.hlen("unacked") == held + 1
+
+
+def test_the_script_reads_only_while_the_line_grows(new_worker, client):
+    worker = new_worker()
+    scripts = []
+
+    for worker.is_line_growing in (True, False, False, True):
+        worker.publish()
+        worker.receive()
+        scripts.append(calls(client, "eval", "evalsha"))
+
+    assert scripts == [1, 1, 1, 2]
+    assert client.hlen("unacked") == 4
 
 
 def test_without_ack_emulation_nothing_is_recorded(new_worker, client):

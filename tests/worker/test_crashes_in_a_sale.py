@@ -1,4 +1,4 @@
-"""On Redis, a worker whose line is longer than its prefetch limit loses no order in a crash."""
+"""On Redis, a worker whose line grows beyond its prefetch limit loses no order in a crash."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ORDERS = 12
 
 @pytest.fixture
 def fleet(new_fleet):
-    return new_fleet(include=["line_tasks"])
+    return new_fleet(include=["line_tasks"], line_grows_for=3600)  # however slow a test is
 
 
 @pytest.fixture
@@ -130,6 +130,52 @@ def test_a_worker_stops_polling_when_its_line_has_run(fleet, broker, label):
     runs_other_tasks(fleet)
 
     assert "cmdstat_rpop" not in broker.info("commandstats")
+
+
+def wait_until_it_blocks(broker):
+    """Wait for two BRPOPs in a row, without a poll in between."""
+
+    def has_only_blocked():
+        stats = broker.info("commandstats")
+        if "cmdstat_rpop" in stats:
+            broker.config_resetstat()
+            return False
+        return stats.get("cmdstat_brpop", {}).get("calls", 0) >= 2
+
+    broker.config_resetstat()
+    wait_until(has_only_blocked, "the worker blocks, as other workers do")
+
+
+@pytest.mark.parametrize("count", [ORDERS, LONGEST_LINE + 50], ids=["parked", "backlog"])
+def test_a_worker_stops_polling_while_its_line_stands(fleet, broker, label, count):
+    fleet.start(line_grows_for=1)
+    with line_tasks.late.lock(label):
+        fleet.publish(line_tasks.late, label, count=count)
+        wait_until_all_wait(fleet, count)
+        wait_until_it_blocks(broker)
+        runs_other_tasks(fleet)
+        assert "cmdstat_rpop" not in broker.info("commandstats")
+
+        fleet.publish(line_tasks.late, label)
+
+        wait_until(lambda: "cmdstat_rpop" in broker.info("commandstats"), "it polls again")
+        wait_until_it_blocks(broker)
+    starts(label, count + 1)
+
+
+def test_it_also_stops_polling_during_a_long_outage_of_the_lock_store(
+    fleet, broker, label, nowhere
+):
+    fleet.start(line_grows_for=5, singleton_store_url=f"redis://{nowhere}")
+    broker.config_resetstat()
+
+    def polls_for_new_calls():
+        fleet.publish(line_tasks.late, label)
+        time.sleep(0.1)
+        return "cmdstat_rpop" in broker.info("commandstats")
+
+    wait_until(polls_for_new_calls, "it polls")
+    wait_until_it_blocks(broker)
 
 
 @pytest.mark.nightly(part="accidents")

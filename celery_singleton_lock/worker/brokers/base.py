@@ -261,7 +261,10 @@ class Broker:
         self._consumer = consumer
 
     def protect_reads(
-        self, count_parked: Callable[[], int], has_backlog: Callable[[], bool]
+        self,
+        count_parked: Callable[[], int],
+        has_backlog: Callable[[], bool],
+        is_line_growing: Callable[[], bool],
     ) -> None:
         """Keep a crash from losing what the worker reads while runs wait. Only Redis needs this."""
 

@@ -42,10 +42,13 @@ class OutageRetries:
         self._wakeups = wakeups
         self._due: deque[_Due] = deque()
         self._has_timer = False
+        #: When the outage first delayed the newest of the calls, in seconds since the epoch.
+        self.last_joined_at = 0.0
 
     def add(self, request: BaseRequest, to_pool: Callable[[], None]) -> None:
         """Call ``to_pool`` for a request whose eta has come, when it is its turn."""
         self._keep_loop_awake()
+        self.last_joined_at = max(self.last_joined_at, request.waiting.away_since or 0.0)
         stays_until = time.monotonic() + self._timers.longest_stay(request)
         self._due.append(_Due(request, to_pool, stays_until))
         if not self._has_timer:

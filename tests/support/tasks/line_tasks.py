@@ -1,7 +1,7 @@
 """Tasks for long lines; see worker_app.
 
 Beside the settings of that app, there are ``most_parked``, ``returned_at_stop``,
-``autoscale``, ``ack_timeout`` for RabbitMQ, and these:
+``line_grows_for``, ``autoscale``, ``ack_timeout`` for RabbitMQ, and these:
 
 - ``is_slow``: bodies wait at their gate.
 - ``body_takes``: bodies take so many seconds.
@@ -30,6 +30,7 @@ from celery_singleton_lock.worker.waiting import parking
 from worker_app import _recorded, _wait_at_gate, add, app
 
 parking.MOST_PARKED = app.conf.get("most_parked", parking.MOST_PARKED)
+parking.LINE_GROWS_FOR = app.conf.get("line_grows_for", parking.LINE_GROWS_FOR)
 stopping.RETURNED_AT_STOP = app.conf.get("returned_at_stop", stopping.RETURNED_AT_STOP)
 limits.DEFAULT = app.conf.get("ack_timeout", limits.DEFAULT)
 
