@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
 
-from celery.signals import task_unknown, worker_ready
+from celery.signals import task_unknown, worker_process_init, worker_ready
 
 from .app.context import wrap_task_call
 from .app.locks import AppLocks
@@ -103,6 +103,13 @@ def set_up_consumer(task: Any, app: Any, consumer: Any, make_strategy: Callable[
     install_revoke_hooks()
     add_remote_command()
     return parking_strategy(consumer, make_strategy)
+
+
+@worker_process_init.connect
+def _keep_no_idle_connection(**_: Any) -> None:
+    from .locking.stores.client.free_list import FreeList  # it imports redis-py
+
+    FreeList.keeps_last = False
 
 
 # A worker needs these two receivers even if none of its tasks has our base class.

@@ -12,6 +12,7 @@ from enum import Enum
 
 import pytest
 import redis
+from celery.signals import worker_process_init
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -187,6 +188,7 @@ def test_an_idle_connection_that_a_proxy_has_dropped_fails_no_call(store, proxy,
 
 def test_unused_connections_are_closed_and_then_no_thread_is_left(private_server, monkeypatch):
     monkeypatch.setattr(free_list, "CLOSED_AFTER", 0.1)
+    monkeypatch.setattr(free_list, "LAST_CLOSED_AFTER", 0.3)
     store, threads = store_from_url(private_server.url(), "the test"), set(threading.enumerate())
     pool = store._connections
 
@@ -199,7 +201,31 @@ def test_unused_connections_are_closed_and_then_no_thread_is_left(private_server
         wait_until(lambda: threads >= set(threading.enumerate()), "the thread has ended")
 
 
-def test_a_holder_keeps_its_connection_and_any_other_process_for_half_a_minute_at_most():
+@pytest.mark.parametrize(("is_in_pool", "kept"), [(False, 1), (True, 0)])
+def test_only_a_process_outside_the_pool_keeps_a_connection_for_its_next_call(
+    private_server, monkeypatch, is_in_pool, kept
+):
+    monkeypatch.setattr(free_list, "CLOSED_AFTER", 0.1)
+    monkeypatch.setattr(free_list, "IDLE_AFTER", 0.0)
+    monkeypatch.setattr(free_list.FreeList, "keeps_last", True)
+    if is_in_pool:
+        worker_process_init.send(sender=None)
+    store = store_from_url(private_server.url(), "the test")
+    pool = store._connections
+    for connection in [pool._connected() for _ in range(3)]:
+        pool._free.put(connection, pool._free.era)
+
+    with private_server.client() as client:
+        wait_until(lambda: len(client.client_list()) == 1 + kept, "the others are closed")
+        time.sleep(0.3)
+        client.config_resetstat()
+        store.holder(KEY)
+
+        assert client.info("stats")["total_connections_received"] == 1 - kept
+    store.close()
+
+
+def test_a_holder_keeps_its_connection_and_a_pool_process_for_half_a_minute_at_most():
     assert LONGEST_INTERVAL < free_list.CLOSED_AFTER <= 30
 
 

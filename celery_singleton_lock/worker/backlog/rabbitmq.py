@@ -159,7 +159,7 @@ class RabbitMQ(Broker):
             self.close()
         self._used_at = time.monotonic()
         if self._own is None:
-            timeouts = dict.fromkeys(("read_timeout", "write_timeout"), LONGEST_PUBLISH)
+            timeouts = dict.fromkeys(("read_timeout", "write_timeout"), self.answers_in)
             options = {"confirm_publish": False, "on_blocked": raise_blocked, **timeouts}
             options = {**self._connection.transport_options, **options}
             self._own = self._connection.clone(

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import suppress
 from typing import Any
 
 from ...app.locks import AppLocks
 from ...escaping import get_logger
+from ...locking.stores.client.free_list import FreeList
+from ...state import StateKey
 from ..brokers.access import (
+    ANSWERS_IN,
     TIMEOUT_OPTIONS,
     has_broker,
     impatient_connection,
@@ -20,8 +24,12 @@ from ..brokers.access import (
 )
 from ..brokers.base import Backlog, Broker
 from . import open_broker
+from .rabbitmq import RabbitMQ
 
 logger = get_logger(__name__)
+
+#: Of an app: each :class:`_ReusableBroker` that is not in use.
+_FREE_BROKERS = StateKey(FreeList)
 
 
 def count_backlogs(
@@ -50,18 +58,62 @@ def waiting_in_backlogs(
     if is_broker_spared(app) or not is_shared or not has_broker(app):
         return found
     try:
-        with impatient_connection(app) as connection:
-            if (
-                connection.transport.driver_name in TIMEOUT_OPTIONS
-            ):  # other brokers have no backlogs
-                connection.ensure_connection(max_retries=0)
-                with closing(open_broker(app, connection)) as broker:
-                    for backlog, count in count_backlogs(app, broker, queues, key).items():
-                        if backlog.urgency > more_urgent_than:
-                            found[backlog.key] += count
+        for backlog, count in _ask_broker(app, [*queues], key).items():
+            if backlog.urgency > more_urgent_than:
+                found[backlog.key] += count
     except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
         spare_broker(app)
         logger.warning(
             "Could not query the broker, so calls waiting in backlogs are not counted: %s", error
         )
     return found
+
+
+def _ask_broker(app: Any, queues: Iterable[str], key: str) -> dict[Backlog, int]:
+    """As :func:`count_backlogs`, over the last call's connection: a view may ask for many locks."""
+    reused, _ = _FREE_BROKERS.get(app).take()
+    if reused:
+        began_at = time.monotonic()
+        try:
+            return reused.count(queues, key)  # type: ignore[no-any-return]
+        except Exception:
+            # The broker may have closed that connection. But one that hangs gets no second try.
+            if time.monotonic() - began_at >= ANSWERS_IN:
+                raise
+    connection = impatient_connection(app)
+    if connection.transport.driver_name not in TIMEOUT_OPTIONS:
+        return {}  # other brokers have no backlogs
+    return _ReusableBroker(app, connection).count(queues, key)
+
+
+class _ReusableBroker:
+    """A broker and its connection, with the two methods that ``FreeList`` calls."""
+
+    def __init__(self, app: Any, connection: Any) -> None:
+        self._app = app
+        self._connection = connection
+        if not RabbitMQ.fits(connection):  # that opens one of its own
+            connection.ensure_connection(max_retries=0)
+        self._broker = open_broker(app, connection)
+        self._broker.answers_in = ANSWERS_IN
+
+    def count(self, queues: Iterable[str], key: str) -> dict[Backlog, int]:
+        """Ask the broker, and leave the connection for the next call unless that fails."""
+        try:
+            counts = count_backlogs(self._app, self._broker, queues, key)
+        except BaseException:
+            self.disconnect()
+            raise
+        free = _FREE_BROKERS.get(self._app)
+        free.put(self, free.era)
+        return counts
+
+    def can_read(self, timeout: float) -> bool:  # noqa: ARG002
+        """Only a request shows whether the broker has closed the connection."""
+        return False
+
+    def disconnect(self) -> None:
+        """Close it, also if it is broken."""
+        self._broker.close()
+        with suppress(*self._connection.connection_errors):
+            self._connection.release()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 from typing import Any
 
 from ...escaping import get_logger
@@ -57,15 +56,12 @@ def has_broker(app: Any) -> bool:
     return bool(app.conf.broker_write_url) and not app.conf.task_always_eager
 
 
-@contextmanager
-def impatient_connection(app: Any) -> Iterator[Any]:
+def impatient_connection(app: Any) -> Any:
     """A connection that is not open yet. kombu's own waits for ever if the broker hangs."""
-    with app.connection_for_write(connect_timeout=ANSWERS_IN) as connection:
-        timeouts = dict.fromkeys(
-            TIMEOUT_OPTIONS.get(connection.transport.driver_name, ()), ANSWERS_IN
-        )
-        connection.transport_options = {**connection.transport_options, **timeouts}
-        yield connection
+    connection = app.connection_for_write(connect_timeout=ANSWERS_IN)
+    timeouts = dict.fromkeys(TIMEOUT_OPTIONS.get(connection.transport.driver_name, ()), ANSWERS_IN)
+    connection.transport_options = {**connection.transport_options, **timeouts}
+    return connection
 
 
 def spare_broker(app: Any) -> None:

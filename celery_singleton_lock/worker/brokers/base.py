@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from ...locking.stores.terms import urgency_in, with_urgency
 from ...messages.delivery import Delivery, new_message_id, noted_fields, read_message_id
 from ...messages.headers import HEADER, NEVER, Waiting
-from ...messages.requeueing import RequeueError, send
+from ...messages.requeueing import LONGEST_PUBLISH, RequeueError, send
 from ..base_request import BaseRequest
 
 #: The attribute of a message that names the backlog from which it was fetched.
@@ -150,6 +150,8 @@ class Broker:
     sent_at_once = 1
     #: Whether a worker has to call the methods of the first section in a thread, one at a time.
     needs_thread = True
+    #: Seconds that the broker has for each answer on a connection that this object opens.
+    answers_in = LONGEST_PUBLISH
 
     def __init__(self, app: Any, connection: Any) -> None:
         self._app = app

@@ -21,6 +21,9 @@ IDLE_AFTER = 1.0
 #: Seconds without use after which it is closed. A process that holds a lock renews it sooner, and
 #: so still has a connection for the release if the server accepts no new ones.
 CLOSED_AFTER = 25.0
+#: The same for the last connection, so that a quiet web server need not connect for each request.
+#: Some load balancers silently drop a connection after four minutes.
+LAST_CLOSED_AFTER = 230.0
 
 
 class FreeList:
@@ -30,6 +33,9 @@ class FreeList:
         era: Grows with each :meth:`close`. A connection that was taken in an earlier era is closed
             when it comes back.
     """
+
+    #: Whether :data:`LAST_CLOSED_AFTER` applies. Not in pool processes, of which there are many.
+    keeps_last = True
 
     def __init__(self) -> None:
         self.era = 0
@@ -55,7 +61,7 @@ class FreeList:
             if unused_for < IDLE_AFTER:
                 return connection, False
             # The thread may not have run, as in a process that is frozen between requests.
-            if unused_for < CLOSED_AFTER and _is_open(connection):
+            if unused_for < self._closed_after(is_last=True) and _is_open(connection):
                 return connection, True
             connection.disconnect()
 
@@ -81,6 +87,9 @@ class FreeList:
                 connection, _ = self._entries.pop()
                 connection.disconnect()
 
+    def _closed_after(self, is_last: bool) -> float:
+        return LAST_CLOSED_AFTER if is_last and self.keeps_last else CLOSED_AFTER
+
     def _start_closer(self) -> None:
         closer = SignalSafeEvent()
         self._closer = closer
@@ -95,7 +104,9 @@ class FreeList:
         while self._closer is closer and not closer.wait(left) and self._pid == os.getpid():
             try:
                 _, since = self._entries[0]
-                left = since + CLOSED_AFTER - time.monotonic()
+                closed_at = since + self._closed_after(is_last=len(self._entries) == 1)
+                # No longer than this, because more connections may come back meanwhile.
+                left = min(CLOSED_AFTER, closed_at - time.monotonic())
                 if left <= 0:
                     connection, _ = self._entries.popleft()
                     connection.disconnect()
