@@ -19,7 +19,8 @@ app = Celery("beat_overlap.tasks")
 app.config_from_object("beat_overlap.celeryconfig")
 
 
-@app.task(base=SingletonTask, lock_duplicate_window=0.75 * EVERY, time_limit=600)
+# The recipe has a window of one second, but here that is the whole interval.
+@app.task(base=SingletonTask, lock_duplicate_window=EVERY / 10, time_limit=600)
 def report(way: str, seconds: float) -> None:
     """The recipe. Skipped if a run is in progress, or if one has already done this call's work."""
     write_report(way, seconds)

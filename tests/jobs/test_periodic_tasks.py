@@ -14,14 +14,19 @@ from celery_singleton_lock import lock_refused
 from celery_singleton_lock.app.locks import AppLocks
 from local_nodes import WORKERS
 from pages import ROOT, blocks
-from periodic import DOWNTIME, GUIDE, INTERVAL, RECIPE, ROWS, TABLE, recipe_in, verdict
+from periodic import DOWNTIME, GUIDE, INTERVAL, LONG_WINDOW, RECIPE, ROWS, TABLE, recipe_in, verdict
 from real_site import RealSite
 from servers import missing
 from simulated_site import SimulatedSite
 from stopped_stores import show_everywhere
 
 IN_TOTAL = {"lock_scope": "one_in_total"}
-COLUMNS = {"The window": RECIPE, '`"one_in_total"`': IN_TOTAL, "Both": RECIPE | IN_TOTAL}
+COLUMNS = {
+    "A window of 1 s": RECIPE,
+    "A window of 45 s": LONG_WINDOW,
+    '`"one_in_total"`': IN_TOTAL,
+    "That and 1 s": RECIPE | IN_TOTAL,
+}
 SCHEDULERS = {
     "celery": "celery.beat:PersistentScheduler",
     "django_celery_beat": "django_celery_beat.schedulers:DatabaseScheduler",
@@ -59,7 +64,7 @@ def test_each_cell_by_a_stopped_clock(new_site, row, column):
         happen(site, **variant)
 
         assert verdict(site) == TABLE[row][column], variant
-        assert site.longest_queue in (None, DOWNTIME if column == "The window" else 1)
+        assert site.longest_queue in (None, DOWNTIME if "window" in column else 1)
 
 
 @pytest.mark.parametrize(
@@ -89,12 +94,14 @@ def test_the_recipe_with_a_real_scheduler(request, tmp_path_factory, row, packag
         missing("This needs pip install --group schedulers")
     happen, variant, *_ = ROWS[row]
     nodes = request.node.stash.setdefault(WORKERS, [])
+    column = "A window of 45 s" if row == "Two beats run" else "A window of 1 s"
+    new_folder = partial(tmp_path_factory.mktemp, "site")
     with ExitStack() as stack:
-        site = RealSite(SCHEDULERS[package], stack, partial(tmp_path_factory.mktemp, "site"), nodes)
+        site = RealSite(SCHEDULERS[package], COLUMNS[column], stack, new_folder, nodes)
 
         happen(site, **variant)
 
-        assert verdict(site) == TABLE[row]["The window"]
+        assert verdict(site) == TABLE[row][column]
 
 
 def test_sentry_gets_ok_for_a_skipped_tick_until_the_run_is_past_its_time_limit(new_site, request):

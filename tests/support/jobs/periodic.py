@@ -32,6 +32,8 @@ def _table():
 
 
 RECIPE, INTERVAL = recipe_in(GUIDE)
+#: What the guide recommends for several beats.
+LONG_WINDOW = RECIPE | {"lock_duplicate_window": 0.75 * INTERVAL}
 #: Row → column → verdict.
 TABLE = _table()
 #: Celery's default, for an interval of a minute.
@@ -41,11 +43,11 @@ DOWNTIME = 6
 
 
 class Tick(NamedTuple):
-    """A call of a beat. Its task id is ``None`` if it was not published."""
+    """A call of a beat, or else of a person. Its task id is ``None`` if it was not published."""
 
     task_id: str | None
     sent: float
-    beat: int
+    beat: int | None
 
 
 class Body(NamedTuple):
@@ -87,16 +89,20 @@ def verdict(site):
     ran = [by_id[body.task_id] for body in firsts]
     busy = [*site.downtimes, *((body.start, body.end) for body in bodies)]
 
+    scheduled = [tick for tick in ran if tick.beat is not None]
+
     def is_lost(tick):
+        if tick.beat is None:
+            return tick not in ran
         # The lock is released a moment after a body ends, and an older tick may be about to start.
         had_no_chance = any(start - 0.8 < tick.sent < end + 0.1 for start, end in busy)
-        has_twin = any(one.beat != tick.beat and abs(one.sent - tick.sent) < 1 for one in ran)
+        has_twin = any(one.beat != tick.beat and abs(one.sent - tick.sent) < 1 for one in scheduled)
         return not (tick in ran or had_no_chance or has_twin)
 
     faults = {
         "overlaps": (later.start < earlier.end for earlier, later in pairwise(bodies)),
         "runs old ticks": (by_id[b.task_id].sent < a.start for a, b in pairwise(firsts)),
-        "runs too often": (abs(b.sent - a.sent) <= 0.5 for a, b in pairwise(ran)),
+        "runs too often": (abs(b.sent - a.sent) <= 0.5 for a, b in pairwise(scheduled)),
         "skips ticks": map(is_lost, ticks),
     }
     return ", ".join(fault for fault, found in faults.items() if any(found)) or "right"
@@ -120,6 +126,15 @@ def _late_tick(site):
         site.occupy_processes(0.5 + lateness)
         site.wait_for_ticks(2)
         site.wait(0.5)
+
+
+def _run_now(site, after):
+    _begin(site)
+    for _ in range(3):
+        site.wait_for_ticks(1)
+        site.wait(after)
+        site.run_now()
+    site.wait_for_ticks(2)
 
 
 def _long_run(site, processes):
@@ -181,6 +196,7 @@ def _killed_worker(site):
 ROWS = {
     "Ticks have jitter": (_jitter, {}),
     "A tick starts late": (_late_tick, {}),
+    "You also send the task yourself": (_run_now, *({"after": part} for part in (0.5, 0.2, 0.8))),
     "A run outlasts the interval, with one process": (_long_run, {"processes": 1}),
     "A run outlasts the interval, with several": (_long_run, {"processes": 3}),
     "A run fails, and is retried later": (_retry, {}),

@@ -11,7 +11,7 @@ from celery.states import READY_STATES
 
 from local_nodes import LocalWorker, LocalWorkerNode, close_app
 from patience import patient
-from periodic import INTERVAL, RECIPE, RETRY_DELAY, Body, Site, Tick
+from periodic import INTERVAL, RETRY_DELAY, Body, Site, Tick
 from redis_server import RedisServer
 from waiting import wait_until
 
@@ -31,7 +31,7 @@ class RealSite(Site):
 
     lock_ttl = 3
 
-    def __init__(self, scheduler, stack, new_folder, nodes):
+    def __init__(self, scheduler, recipe, stack, new_folder, nodes):
         super().__init__()
         self._scheduler = scheduler
         self._stack = stack
@@ -53,7 +53,7 @@ class RealSite(Site):
             "beat_max_loop_interval": 1,
             "interval": SECONDS,
             "recipe": {
-                **{name: seconds * SECONDS / INTERVAL for name, seconds in RECIPE.items()},
+                **{name: seconds * SECONDS / INTERVAL for name, seconds in recipe.items()},
                 "default_retry_delay": RETRY_DELAY * SECONDS,
             },
         }
@@ -73,6 +73,10 @@ class RealSite(Site):
         # A schedule of its own, or RedBeat's lock would keep a second beat from sending at all.
         own["redbeat_key_prefix"] = f"beat-{len(self._beats)}:"
         self._beats.append(self._start(LocalBeat, self._settings | own))
+
+    def run_now(self):
+        tick = Tick(self._app.send_task("prices").id, self.now(), beat=None)
+        self._database.rpush("sent", json.dumps(tick))
 
     def start_worker(self, processes):
         self._processes = processes
@@ -111,7 +115,8 @@ class RealSite(Site):
 
     def finish(self):
         wait_until(
-            lambda: len({tick.beat for tick in self._ticks()}) == len(self._beats), "all send"
+            lambda: len({tick.beat for tick in self._ticks()} - {None}) == len(self._beats),
+            "all send",
         )
         for beat in self._beats:
             beat.kill()

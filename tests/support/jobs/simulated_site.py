@@ -90,11 +90,17 @@ class SimulatedSite(Site):
                     yield
                 with patch.object(self._clock, "now", self._clock.now + clock_ahead * INTERVAL):
                     message_id = new_message_id()
-                result = self.office.buy.apply_async(("prices", "all"), message_id=message_id)
-                task_id = None if result.is_duplicate else result.id
-                self._ticks.append(Tick(task_id, self.now(), number))
+                self._send(message_id, beat=number)
 
         self._beats.append(beat())
+
+    def run_now(self):
+        self._send(new_message_id(), beat=None)
+
+    def _send(self, message_id, beat):
+        result = self.office.buy.apply_async(("prices", "all"), message_id=message_id)
+        task_id = None if result.is_duplicate else result.id
+        self._ticks.append(Tick(task_id, self.now(), beat))
 
     def start_worker(self, processes):
         self._processes = processes
