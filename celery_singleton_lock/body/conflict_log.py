@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from ..app.events import LONG_WAIT, emit, warn_of_deadlock
+from ..errors import Holder
 from ..escaping import escape, get_logger, shorten, task_id_str
 from ..messages.headers import AFTER
-from ..options.policies import Conflict, Outcome, Policy
+from ..options.policies import Conflict, Outcome, Policy, Skip
 from ..signals import lock_refused
 from .run import Run
 
@@ -33,9 +34,41 @@ def log_conflict(run: Run, policy: Policy, conflict: Conflict, outcome: Outcome)
             run.waiting = run.waiting.with_logged(f"{outcome.name}, in a circle")
         return line % log_args
     logger.info(line, *log_args, extra=run.fields)
+    takes_holders_result = policy.shares_result and conflict.is_same_call
+    if isinstance(outcome, Skip) or takes_holders_result:
+        _warn_if_sent_by_holder(run, holder)
     run.waiting = run.waiting.with_logged(outcome.name)
     if lock_refused.receivers:
         what = {"policy": policy.name, "holder": holder, "outcome": outcome.name}
         how_long = {"waited": conflict.waited, "requeues": conflict.requeues}
         emit(lock_refused, run.task, run.options, run.id, run.key, **what, **how_long)
     return line % log_args
+
+
+def _warn_if_sent_by_holder(run: Run, holder: Holder) -> None:
+    """Warn once if a call is dropped for the very run that has sent it.
+
+    It is dropped all the same, because programs rely on that to break a loop: a task saves a row,
+    and a signal sends the task for each row that is saved.
+    """
+    parent_id, _ = run.parents
+    if holder.task_id in ("", run.id) or holder.task_id != task_id_str(parent_id):
+        return
+    if not run.locks.shared.warned.is_new(f"own call {run.task.name}"):
+        return
+    if window := run.options.lock_duplicate_window:
+        remedy = (
+            f"and keep it out of the lock_duplicate_window: with countdown={window:.10g}, or with "
+            "an argument that makes it another call, such as the number of its batch"
+        )
+    else:
+        remedy = 'or set on_conflict="wait"'
+    logger.warning(
+        "A call of task %s does not run, because it counts as a duplicate of task %s, which has "
+        "sent it. That ends a series of batches. If the call should run, send it as the last "
+        "step, %s",
+        run.task.name,
+        holder.task_id,
+        remedy,
+        extra=run.fields,
+    )

@@ -29,8 +29,8 @@ from ..app.locks import AppLocks
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..app.overdue import warn_if_overdue
 from ..callers.result_backend import has_succeeded, is_finished, result_readers, stored_state
-from ..callers.results import SingletonResult
-from ..errors import LockHeldError, StoreError
+from ..callers.results import DuplicateTaskError, SingletonResult
+from ..errors import StoreError
 from ..escaping import get_logger, task_id_str
 from ..locking.canonical import are_plain
 from ..locking.keys import first_call_key, key_digest, key_with_headers, queued_key, success_key
@@ -207,7 +207,7 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
         The result of the new run; or that of the earlier run, with ``is_duplicate`` and ``holder``.
 
     Raises:
-        LockHeldError: The call is a duplicate, and the policy is "fail".
+        DuplicateTaskError: The call is a duplicate, and the policy is "fail".
     """
     if features := call.options.hooks(PublishHooks):
         headers = dict(message.get("headers") or {})
@@ -234,7 +234,7 @@ def _reserve_and_send(
     """Reserve the call under a new task id, publish it, and return its result.
 
     If the call is a duplicate of an earlier run, nothing is published: the caller gets that run's
-    result, or ``LockHeldError`` under the policy "fail".
+    result, or ``DuplicateTaskError`` under the policy "fail".
     """
     locks = AppLocks.of(task.app)
     named_key = locks.address.key_prefix + call.key
@@ -444,8 +444,10 @@ def _has_an_answer(task: Any, message: Mapping[str, Any], reservation: Reservati
     readers = result_readers(type(task), task.app)
     if readers == "nobody":  # no result backend: a new run would give no result either
         return True
-    # "caller" is the rpc backend, where only the holder's own caller gets its result.
-    if readers == "caller" or not reservation.is_stored:
+    if readers == "caller":
+        _warn_of_rpc(task)
+        return False
+    if not reservation.is_stored:
         return False
     # If the holder has ended, its result may have expired since, or a caller may have deleted it.
     if reservation.holder.state == "succeeded":
@@ -453,19 +455,29 @@ def _has_an_answer(task: Any, message: Mapping[str, Any], reservation: Reservati
     return not reservation.is_over or is_finished(task, task_id)
 
 
+def _warn_of_rpc(task: Any) -> None:
+    if AppLocks.of(task.app).shared.warned.is_new(f"rpc {task.name}"):
+        logger.warning(
+            "Duplicates of task %s are sent despite its lock_scope, because with the rpc:// result "
+            "backend only the first caller could read the result. Set ignore_result=True on the "
+            "task, or use another result backend",
+            task.name,
+        )
+
+
 def _first_result(
     task: Any, options: LockOptions, key: str, message: Mapping[str, Any], refusal: Reservation
 ) -> SingletonResult:
     """Refuse to publish a duplicate: send ``lock_refused``, and return the earlier run's result.
 
-    Under the policy "fail", raises ``LockHeldError`` instead.
+    Under the policy "fail", raises ``DuplicateTaskError`` instead.
     """
     holder = refusal.holder
     outcome = "fail" if options.on_conflict == "fail" else "skip"
     # The task id is empty, because a call that is not published has none.
     emit(lock_refused, task, options, "", key, at="publish", holder=holder, outcome=outcome)
     if options.on_conflict == "fail":
-        raise LockHeldError(
+        raise DuplicateTaskError(
             f"Task {task.name} was not published: its lock is {holder.how_held()}", holder
         )
     logger.info(

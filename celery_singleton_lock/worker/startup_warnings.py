@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -9,15 +10,18 @@ from typing import Any
 from celery import Task
 from celery.app import routes
 
+from ..app.locks import AppLocks
 from ..app.schedules import beat_intervals
-from ..escaping import MUTED, TO_UNMUTE, are_loggers_muted, shorten
+from ..escaping import MUTED, TO_UNMUTE, are_loggers_muted, short_repr, shorten
 from ..internals import is_of_package
 from ..messages.broker import has_one_active_consumer, has_quorum_queues, read_visibility_timeout
 from ..messages.other_brokers import is_untested
-from ..options.lock_options import LockOptions
+from ..options.lock_options import LockOptions, own_setting
 from ..options.lookalikes import warn_of_lookalikes, warn_of_missing_bases
 from ..options.names import add_namespace
+from ..options.parsing import DEFAULT_KEY_PREFIX
 from ..options.policies import POLICIES
+from ..options.unordered_sets import warn_of_unordered_sets
 from ..options.untidy_names import warnings_on_untidy_options, warnings_on_untidy_settings
 from .pools import Pool, pool_name, pool_named
 
@@ -25,6 +29,9 @@ from .pools import Pool, pool_name, pool_named
 MOST_NAMED = 3
 #: Packages whose pools are known to call a task's hooks.
 POOLS = ("celery", "celery_aio_pool")
+
+#: By these words, ``doctor`` knows the warning about a pool without time limits, in any release.
+IGNORED_LIMITS = "time_limit or soft_time_limit"
 
 #: Tasks → their names, in a sentence.
 Names = Callable[[Sequence[Any]], str]
@@ -79,8 +86,34 @@ def _all_task_warnings(worker: Any, names: Names) -> Iterator[str]:
     yield from _warnings_on_shared_rates(tasks, names)
     yield from _warnings_on_shared_headers(tasks, names)
     yield from _warnings_on_interrupts(worker, pool, tasks, names)
+    yield from _warnings_on_missing_prefix(app)
+    yield from warn_of_unordered_sets(tasks)
     yield from warn_of_lookalikes(app, tasks, names)
     yield from warn_of_shared_caches(app)
+
+
+def _warnings_on_missing_prefix(app: Any) -> Iterator[str]:
+    """Warn if a prefix keeps Celery's keys apart from those of other apps, but not the locks."""
+    if own_setting(app, "singleton_key_prefix") is not None:
+        return
+    for setting in "broker_transport_options", "result_backend_transport_options":
+        prefix = (app.conf.get(setting) or {}).get("global_keyprefix")
+        if not prefix:
+            continue
+        locks = AppLocks.of(app)
+        name = prefix.rstrip(":_-.")  # the result backend adds a separator if there is none
+        if locks.store.is_shared_between_processes and not locks.address.key_prefix.startswith(
+            name
+        ):
+            without_braces = re.sub("[{}]", "", name)  # a lock key has its own hash tag
+            yield (
+                f"The locks lack the global_keyprefix {short_repr(prefix)} of {setting}, so "
+                "another environment on their Redis can cause this one's tasks to be skipped. Set "
+                f"singleton_key_prefix = {f'{without_braces}:singleton:'!r} in all processes at "
+                f"once, while no lock is held. To keep today's locks, set it to "
+                f"{DEFAULT_KEY_PREFIX!r}"
+            )
+            return
 
 
 def _warnings_on_untested_broker(connection: Any) -> Iterator[str]:
@@ -136,12 +169,15 @@ def _warnings_on_schedules(tasks: Sequence[Any]) -> Iterator[str]:
             option = "lock_min_hold_from_start"
         for interval in beat_intervals(task.app, task.name):
             if seconds >= interval.shortest:
+                shorter = f"{0.75 * interval.shortest:.10g} s"
+                if options.lock_duplicate_window and interval.shortest >= 2:
+                    shorter = f"1 s ({shorter} if you run several beats)"
                 yield (
                     f"Scheduled calls of {task.name} can be skipped or delayed although nothing "
                     f"is running, because its {option} ({seconds:.10g} s) is not shorter than "
                     f"the interval of {interval.entry_name!r} in beat_schedule "
-                    f"({interval.shortest:.10g} s). Shorten it to {0.75 * interval.shortest:.10g} "
-                    "s, or schedule the task less often"
+                    f"({interval.shortest:.10g} s). Shorten it to {shorter}, "
+                    "or schedule the task less often"
                 )
 
 
@@ -224,7 +260,7 @@ def warnings_on_missing_time_limits(
         return
     cause = "is not known to enforce" if pool.has_time_limit is None else "does not enforce"
     yield (
-        f"{fact}, because the {pool.name} pool {cause} time_limit or soft_time_limit. A task that "
+        f"{fact}, because the {pool.name} pool {cause} {IGNORED_LIMITS}. A task that "
         "hangs would hold its lock forever. Start the worker with --pool prefork, or use "
         "task_routes to send these tasks to a prefork worker"
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -11,6 +12,11 @@ from reader import Reader
 from redis_server import RedisServer
 
 WITH_BLOCKS = [name for name in NAMES if any(blocks(ROOT / name))]
+#: Parts of the warnings which say that calls are dropped or unprotected, or a value is misread.
+ABOUT_A_MISTAKE = re.compile(
+    "lack the global_keyprefix|pydantic sends a set|which has sent it|despite its lock_scope"
+    "|is a decimal point|is left over from"
+)
 
 
 @pytest.fixture(scope="module")
@@ -24,3 +30,5 @@ def test_the_code_blocks_of_each_page_run_as_documented(name, server, tmp_path):
     server.client().flushall()
     with Reader(tmp_path, server) as reader:
         reader.reads(blocks(ROOT / name))
+
+    assert not ABOUT_A_MISTAKE.findall(reader.output)

@@ -61,6 +61,7 @@ class Reader:
         self._workers: list[Program] = []
         self._log: Path | None = None
         self._printed = ""
+        self._all_printed = ""
         folders = [Path(sys.executable).parent, os.environ["PATH"], Path(server_binary()).parent]
         programs = os.pathsep.join(map(str, folders))  # redis-cli lies beside the server
         self._environment = {**os.environ, "PATH": programs, "PYTHONPATH": str(folder)}
@@ -92,6 +93,13 @@ class Reader:
             "yaml": self._yaml,
         }[block.language]
         run_block(self._text_of(block), block.name or f"line_{block.line}.py")
+        self._all_printed += self._printed
+
+    @property
+    def output(self) -> str:
+        """All that the blocks have printed, and the logs of their workers."""
+        logs = (log.read_text("utf-8") for log in self._folder.glob("worker-*.log"))
+        return self._all_printed + "".join(logs)
 
     def _text_of(self, block: Block) -> str:
         """What the block says, after what its file has already."""
