@@ -8,6 +8,7 @@ from __future__ import annotations
 import ast
 import itertools
 import json
+import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -23,6 +24,8 @@ from ..options.limits import LONGEST, read_duration
 
 #: How many arguments of a call are tried in other spellings.
 MOST_SPELLED = 4
+#: In how many ways a call is read. That is enough for so many numbers, and each costs a look-up.
+MOST_READINGS = 3**MOST_SPELLED
 #: How a text names a run, the surest way first.
 _TASK_ID_PATTERNS = (
     # shop.report[ID], in Celery's log
@@ -240,6 +243,21 @@ def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
 
     keywords = {keyword.arg or "**": value(keyword.value) for keyword in node.keywords}
     return name, [value(argument) for argument in node.args], keywords
+
+
+def readings(words: Sequence[str]) -> Iterator[Sequence[Any]]:
+    """The values that typed arguments may stand for, beginning with what JSON makes of them.
+
+    A shell has no types, so each word may also be text, or any other value that prints like it.
+    """
+    choices = []
+    for word in words:
+        printing_alike = [value for value in _spellings(word) if str(value) == word]
+        distinct = {repr(value): value for value in (parse_value(word), word, *printing_alike)}
+        choices.append(distinct.values())
+    yield from itertools.islice(itertools.product(*choices), MOST_READINGS)
+    if math.prod(map(len, choices)) > MOST_READINGS:
+        yield words
 
 
 def other_spellings(values: Sequence[Any]) -> Iterator[list[Any]]:

@@ -27,6 +27,7 @@ from .parsing import (
     parse_header,
     parse_kwargs,
     parse_value,
+    readings,
 )
 
 
@@ -70,6 +71,8 @@ class _Call(NamedTuple):
     args: Sequence[Any]
     kwargs: dict[str, Any]
     headers: dict[str, str]
+    #: Whether an argument is not what JSON makes of it, such as "42" for 42.
+    is_guess: bool = False
 
 
 def call_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -105,7 +108,7 @@ def find_call(
     ctx: click.Context, typed: str, arguments: Sequence[str]
 ) -> tuple[_Call, LockSnapshot]:
     """The call that the user means, and its lock. Any part of the task's name will do."""
-    return _pick_call(_calls(ctx, typed, arguments, any_part=True))
+    return _pick_call(ctx, _calls(ctx, typed, arguments, any_part=True))
 
 
 def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str | None:
@@ -116,7 +119,7 @@ def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str |
         app = ctx.obj.app
         if name == typed or not matching_names(app, name, TaskPauses(app).lock_names()):
             return None
-    call, found = _pick_call(_calls(ctx, typed, arguments, any_part=False))
+    call, found = _pick_call(ctx, _calls(ctx, typed, arguments, any_part=False))
     for word in (argument for argument in arguments if argument in call.args and call.task):
         name, is_named, _ = word.partition("=")
         if is_named and name.isidentifier():  # probably a misspelt name, and so the wrong lock
@@ -153,16 +156,16 @@ def _calls(ctx: click.Context, typed: str, arguments: Sequence[str], any_part: b
     calls = [
         _Call(app, lock_name, task, args, kwargs, headers) for task in named or [*sharing, None]
     ]
-    return [_with_arguments(candidate, arguments) for candidate in calls]
+    return [reading for call in calls for reading in _with_arguments(call, arguments)]
 
 
-def _with_arguments(call: _Call, arguments: Sequence[str]) -> _Call:
-    """The call with the command line's ``arguments`` added.
+def _with_arguments(call: _Call, arguments: Sequence[str]) -> Iterator[_Call]:
+    """The call with the command line's ``arguments`` added, once for each way to read them.
 
     ``month=May`` is a keyword argument if the task accepts that name, and else a positional one.
     """
-    positional = [*call.args]
-    named = {**call.kwargs}
+    positional = []
+    named = {}
     parameters = call.task._singleton_own_options.signature.parameters if call.task else {}
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     for argument in arguments:
@@ -171,13 +174,16 @@ def _with_arguments(call: _Call, arguments: Sequence[str]) -> _Call:
         is_extra_keyword = takes_any and name.isidentifier()
         is_accepted = name in parameters or is_extra_keyword
         if is_named and is_accepted:
-            named[name] = parse_value(value.strip())
+            named[name] = value.strip()
         else:
-            positional.append(parse_value(argument))
-    return call._replace(args=positional, kwargs=named)
+            positional.append(argument)
+    for number, values in enumerate(readings([*positional, *named.values()])):
+        args = [*call.args, *values[: len(positional)]]
+        kwargs = call.kwargs | dict(zip(named, values[len(positional) :], strict=True))
+        yield call._replace(args=args, kwargs=kwargs, is_guess=number > 0)
 
 
-def _pick_call(calls: Sequence[_Call]) -> tuple[_Call, LockSnapshot]:
+def _pick_call(ctx: click.Context, calls: Sequence[_Call]) -> tuple[_Call, LockSnapshot]:
     """The first of these calls whose lock is in use, or else the first that has a lock key."""
     found = []
     errors = []
@@ -188,12 +194,32 @@ def _pick_call(calls: Sequence[_Call]) -> tuple[_Call, LockSnapshot]:
             errors.append(error)
     if not found:
         raise errors[0]
-    return max(found, key=lambda pair: (bool(pair[1].holder), pair[1].is_in_use))
+    call, status = max(found, key=lambda pair: _likelihood(*pair))
+    if call.is_guess:
+        echo_guess(ctx, typed=call.lock_name, meant=f"{call.lock_name}({_shown(call)})")
+    return call, status
+
+
+def _likelihood(call: _Call, status: LockSnapshot) -> tuple[bool, ...]:
+    """Signs that the user means this call, the strongest first."""
+    is_in_use_as_typed = status.is_in_use and not call.is_guess
+    has_override = any(not override.is_of_task for override in status.overrides)
+    return (
+        is_in_use_as_typed,
+        bool(status.holder),
+        status.is_in_use,
+        has_override,
+        bool(status.pause),
+    )
+
+
+def _shown(call: _Call) -> str:
+    return ", ".join(map(repr, [*call.args, *call.kwargs.values()]))
 
 
 def _key(call: _Call) -> str:
     """The lock key of a call, in which the user may omit arguments outside ``lock_args``."""
-    app, lock_name, task, args, kwargs, headers = call
+    app, lock_name, task, args, kwargs, headers, _ = call
     if task is None:
         if kwargs:
             raise click.UsageError(f"The lock {escape(lock_name)} takes only positional arguments")
@@ -250,9 +276,8 @@ def similar_lock_hints(call: _Call) -> Iterator[str]:
         except click.UsageError:
             continue
         if status.holder:
-            shown = ", ".join(map(repr, [*other.args, *other.kwargs.values()]))
             ownership = describe_ownership(status.holder)
-            yield f"Did you mean {shown}? {short(status.key)} is {ownership}"
+            yield f"Did you mean {_shown(other)}? {short(status.key)} is {ownership}"
             return
     held = [
         candidate for candidate in locks if candidate.holder and lock_name_of(candidate.key) == name

@@ -475,5 +475,9 @@ class _BoundArguments:
                 how += f" at {user_frames[0].filename}:{user_frames[0].lineno}"
             elif isinstance(error, TypeError):
                 how = "does not accept the arguments of this call"
+            # Often, the callable expects a pydantic model, but gets the dict that is sent.
+            types = [type(value).__name__ for value in args]
+            types += [f"{name}={type(value).__name__}" for name, value in kwargs.items()]
+            how += f". It was called with ({', '.join(types)})"
             raise KeyDerivationError(self._task_name, "lock_args(...)", how) from None
         return chosen if isinstance(chosen, tuple) else (chosen,)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 import re
+from functools import lru_cache
 from typing import Any
 
 from ..errors import ConfigurationError
-from ..escaping import as_choice, short_repr, strip_quotes
+from ..escaping import as_choice, get_logger, short_repr, strip_quotes
 from ..locking.stores.terms import MOST_STARTS, UNLIMITED, Rate
+
+logger = get_logger(__name__)
 
 #: The longest time in seconds that an option can say. Longer ones are mistakes, and break the
 #: arithmetic of servers and threads.
@@ -31,6 +34,7 @@ _UNITS = {
 _NUMBER = r"\d+(?:\.\d*)?|\.\d+"
 _SPAN = re.compile(rf"({_NUMBER})\s*([A-Za-z]*)[\s,]*")
 _RATE = re.compile(rf"({_NUMBER})(?:(?:\s*/|\s+per\s)\s*(?:({_NUMBER})\s*)?([A-Za-z]+))?")
+_LIKE_THOUSANDS = re.compile(r"(?<![\d.])([1-9]\d{0,2})\.(\d{3})(?!\d)")
 _SPELLINGS = 'such as "100/m", "10/6s" or "5000/d", or a tuple of them'
 
 
@@ -44,6 +48,18 @@ def read_duration(text: str) -> float | None:
     default_unit = "s" if len(parts) == 1 else ""
     seconds = sum(float(number) * _unit(unit or default_unit) for number, unit in parts)
     return None if math.isnan(seconds) else seconds
+
+
+@lru_cache(maxsize=256)  # to warn only once, although a callable may return it for each call
+def warn_of_thousands(text: str) -> None:
+    """Warn of a number such as 5.000, with which much of Europe means 5000."""
+    if found := _LIKE_THOUSANDS.search(text):
+        logger.warning(
+            "The dot in %r is a decimal point, so that is %g. If you mean thousands, write %r",
+            text,
+            float(found[0]),
+            _LIKE_THOUSANDS.sub(r"\1\2", text),
+        )
 
 
 def _unit(name: str) -> float:
@@ -102,6 +118,8 @@ def _parse_rate(value: Any, origin: str) -> Rate:
     found = _RATE.fullmatch(strip_quotes(text)) if isinstance(text, str) else None
     if not found or math.isnan(unit := _unit(found[3] or "s")):
         raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {short_repr(value)}")
+    if isinstance(value, str):
+        warn_of_thousands(value)
     starts = float(found[1])
     period = float(found[2] or 1) * unit
     if 0 < starts < 1:  # "0.5/s" is a start every two seconds

@@ -24,7 +24,7 @@ from ..locking.stores.terms import UNLIMITED, Terms
 from ..state import StateKey
 from .combinations import describe_contradiction
 from .limits import LONGEST as LONGEST
-from .limits import as_count, parse_rates, read_duration
+from .limits import as_count, parse_rates, read_duration, warn_of_thousands
 from .names import DEDUPLICATING_SCOPES, SETTINGS, is_unset, second_name, setting_name
 from .policies import POLICIES, OnConflict, Policy, names_for_callables
 
@@ -416,6 +416,8 @@ def parse_seconds(value: Any, origin: str, may_be_zero: bool) -> float | None:
         raise ConfigurationError(
             f"{origin} must not be longer than a year, but it is {short_repr(value)}"
         )
+    if isinstance(value, str):
+        warn_of_thousands(value)
     return float(number)
 
 

@@ -490,13 +490,20 @@ def test_a_library_error_in_a_lock_args_callable_is_reported_at_the_callables_li
         return json.loads("no JSON")
 
     line = raising.__code__.co_firstlineno + 1
-    with pytest.raises(KeyDerivationError, match=rf"JSONDecodeError at .*test_keys\.py:{line}$"):
+    with pytest.raises(KeyDerivationError, match=rf"JSONDecodeError at .*test_keys\.py:{line}\. "):
         key(f, 1, lock_args=raising)
 
 
 def test_an_error_in_a_builtin_callable_is_reported_without_a_line_number():
-    with pytest.raises(KeyDerivationError, match=r"raised builtins\.ValueError$"):
+    with pytest.raises(KeyDerivationError, match=r"raised builtins\.ValueError\. It was"):
         key(f, "no number", b=10, lock_args=int)
+
+
+def test_the_error_of_a_lock_args_callable_says_which_types_it_got():
+    def index(doc, *, page): ...
+
+    with pytest.raises(KeyDerivationError, match=r"It was called with \(dict, page=int\)$"):
+        key(index, {"customer": 1}, page=2, lock_args=lambda doc, page: doc.customer)
 
 
 def test_an_error_in_a_lock_args_callable_does_not_leak_argument_values():

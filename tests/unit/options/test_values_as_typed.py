@@ -11,6 +11,7 @@ from celery import Celery
 
 from celery_singleton_lock import ConfigurationError, SingletonTask, lock, locks
 from celery_singleton_lock.app.address import find_store
+from celery_singleton_lock.options.limits import warn_of_thousands
 from celery_singleton_lock.options.lock_options import is_enabled, longest_wait, own_setting
 from celery_singleton_lock.options.names import ATTRIBUTES, SETTINGS
 from celery_singleton_lock.testing import fresh_locks
@@ -134,6 +135,28 @@ def test_a_manual_lock_has_its_defaults_for_empty_values():
 
     assert (
         lock(app, "stock", lock_limit="", wait_timeout="")._options == lock(app, "stock")._options
+    )
+
+
+@pytest.mark.parametrize(
+    ("option", "text", "meant"),
+    [
+        ("lock_rate", "5.000/d", "5000/d"),
+        ("lock_rate", "100/3.600s", "100/3600s"),
+        ("lock_ttl", "3.600", "3600"),
+        ("lock_reservation_ttl", "86.400s", "86400s"),
+        *(("lock_rate", text, None) for text in ("5000/d", "0.500/s", "5.0/s", "5.0000/s")),
+        *(("lock_ttl", text, None) for text in ("1.5m", "0.250", "1234.567", 3.625)),
+    ],
+)
+def test_a_dot_that_may_separate_thousands_gets_one_warning(caplog, option, text, meant):
+    warn_of_thousands.cache_clear()
+
+    for _ in range(2):
+        effective(new_app(), lock_limit=1, **{option: text})
+
+    assert [line.partition("thousands, write ")[2] for line in caplog.messages] == (
+        [repr(meant)] if meant else []
     )
 
 
