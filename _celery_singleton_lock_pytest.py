@@ -54,6 +54,15 @@ def singleton_locks(singleton_app: Any) -> Iterator[None]:
 
 
 @pytest.fixture
+def singleton_eager(singleton_app: Any, singleton_locks: None) -> Iterator[None]:  # noqa: ARG001
+    """Run tasks inside ``delay()``, without any server. A task that would wait fails at once."""
+    from celery_singleton_lock.testing.staging import without_servers
+
+    with without_servers(singleton_app):
+        yield
+
+
+@pytest.fixture
 def singleton_off(singleton_app: Any) -> Iterator[None]:
     """Turn off all locking. ``@pytest.mark.singleton_off`` does the same."""
     from celery_singleton_lock.testing import settings

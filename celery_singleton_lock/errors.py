@@ -4,7 +4,7 @@ SingletonError
 ├── ConfigurationError    a setting or task attribute makes no sense; raised when the task is bound
 ├── KeyDerivationError    these arguments cannot be turned into a lock key
 ├── LockHeldError         another run holds the lock; carries ``holder``
-│   └── DuplicateTaskError    the run was skipped; also Celery's TaskRevokedError (in ``results``)
+│   └── DuplicateTaskError    skipped, or not sent; also Celery's TaskRevokedError (in ``results``)
 ├── DeliveryLimitError    the task's worker crashed as often as its queue allows
 ├── LeaseLostError        the task lost its lock while it was running
 └── StoreError            the store did not answer; ``__cause__`` is the client's own error

@@ -248,7 +248,7 @@ class SingletonTask(CeleryTask):
             ConfigurationError: You passed a lock option, which cannot be set for a single call.
             KeyDerivationError: An argument cannot be part of a lock key, or a part of the
                 ``lock_idempotency_key`` is ``None`` or empty.
-            LockHeldError: The call is a duplicate, and ``on_conflict`` is "fail".
+            DuplicateTaskError: The call is a duplicate, and ``on_conflict`` is "fail".
         """
         is_canvas_step = is_published_by_canvas(task_id, options)
         options = check_options(self, options, is_canvas_step)

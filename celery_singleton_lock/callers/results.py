@@ -20,14 +20,20 @@ _PACKAGE = __name__.partition(".")[0]
 
 
 class DuplicateTaskError(LockHeldError, TaskRevokedError):
-    """The task was skipped as a duplicate of the task that ``holder`` names.
+    """The task was skipped or refused as a duplicate of the task that ``holder`` names.
 
     That task held the lock, or had succeeded within the ``lock_duplicate_window``.
 
-    ``.get()`` raises this for a skipped task. It is a subclass of Celery's ``TaskRevokedError``, so
-    code that handles revoked tasks handles skipped ones too, and of ``LockHeldError``. A process
-    without this package gets a different exception, so check for the state ``REVOKED`` there.
+    ``.get()`` raises this for a skipped task, and ``delay()`` for a duplicate that it refuses under
+    ``on_conflict="fail"``. It is a subclass of Celery's ``TaskRevokedError``, so code that handles
+    revoked tasks handles skipped ones too, and of ``LockHeldError``. A process without this package
+    gets a different exception, so check for the state ``REVOKED`` there.
     """
+
+    @property
+    def task_id(self) -> str | None:
+        """The id of the task that ``holder`` names; ``None`` if that is unknown."""
+        return self.holder.task_id if self.holder else None
 
 
 class SingletonResult(CeleryResult):

@@ -23,6 +23,7 @@ from ..worker.brokers.access import default_queue, known_queues
 from ..worker.diagnostics import PACKAGES
 from ..worker.pools import Pool
 from ..worker.startup_warnings import (
+    IGNORED_LIMITS,
     tasks_that_lock,
     warnings_on_missing_time_limits,
     warnings_on_setup,
@@ -111,6 +112,9 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
         if line not in problems:
             problems.append(f"{', '.join(workers)}: {line}")
     concerns = [reworded(problem, partial(add_namespace, app)) for problem in problems]
+    # No setting helps on such a pool, so doctor would fail in every deploy.
+    notes = [f"Note: {concern}" for concern in concerns if IGNORED_LIMITS in concern]
+    concerns = [concern for concern in concerns if IGNORED_LIMITS not in concern]
     # An operator may lack the permissions of a worker, which is no problem of the fleet.
     on_sqs, unread = sqs.check_queues(app, known_queues(app), max(timeout, SQS_ANSWERS_IN))
     concerns += on_sqs
@@ -123,7 +127,7 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
         if any(is_wildcard(status.key) or not one.is_of_task for one in status.overrides)
     ]
     concerns += _warnings_on_overrides(fleet, overridden)
-    notes = list(_notes_on_overdue_calls(app, fleet))
+    notes += _notes_on_overdue_calls(app, fleet)
     if is_json:
         found = {
             "store": fleet.here["locks"],

@@ -8,6 +8,7 @@ Celery binds the task; see :mod:`.names`.
 from __future__ import annotations
 
 import re
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
@@ -26,8 +27,40 @@ _FOREIGN_OPTIONS: Mapping[str, tuple[str, str]] = {
     "unique_on": ("celery-singleton", "lock_args, with on_conflict"),
     "raise_on_duplicate": ("celery-singleton", 'on_conflict="fail"'),
     "lock_expiry": ("celery-singleton", "lock_duplicate_window, or nothing"),
+    "challenge_lock_on_startup": (
+        "celery-singleton",
+        "nothing, because locks expire by themselves",
+    ),
     "once": ("celery-once", "lock_scope, lock_args and on_conflict"),
     "heimdall": ("celery-heimdall", "lock_scope, lock_args and on_conflict"),
+}
+_INSTEAD_OF_EXPIRY = (
+    "Remove it, because a lock is now renewed while its task runs. If calls can be queued for over "
+    "an hour, set singleton_lock_reservation_ttl"
+)
+_INSTEAD_OF_BACKEND = "Remove it, and put the address of Redis into singleton_store_url"
+_INSTEAD_OF_RAISING = (
+    'Replace it with singleton_on_conflict = "fail" if it is on, or else remove it'
+)
+#: Package → each of its settings → what to do with it.
+_FOREIGN_SETTINGS = {
+    "celery_singleton": {
+        "singleton_backend_url": "Rename it to singleton_store_url",
+        "singleton_backend_class": _INSTEAD_OF_BACKEND,
+        "singleton_backend_kwargs": _INSTEAD_OF_BACKEND,
+        "singleton_json_encoder_class": "Remove it, because keys follow Celery's JSON serializer",
+        "singleton_lock_expiry": _INSTEAD_OF_EXPIRY,
+        "singleton_raise_on_duplicate": _INSTEAD_OF_RAISING,
+    },
+    "celery_once": {"once": _INSTEAD_OF_BACKEND},
+    "celery_heimdall": {
+        "heimdall_lock_prefix": "Rename it to singleton_key_prefix",
+        "heimdall_rate_limit_prefix": "Remove it",
+        "heimdall_unique_lock_blocking": "Remove it",
+        "heimdall_unique_lock_timeout": "Remove it",
+        "heimdall_unique_raises": _INSTEAD_OF_RAISING,
+        "heimdall_unique_timeout": _INSTEAD_OF_EXPIRY,
+    },
 }
 #: Other names that people try for an option, without "lock_" in front → that option.
 _ALIASES = {
@@ -167,6 +200,18 @@ def option_like(name: str) -> str | None:
     return known[near[0]] if near else max(continued, key=len, default=None)
 
 
+def describe_leftover(key: str, name: str) -> str | None:
+    """What to do about another package's setting, which is spelt ``key``, and means ``name``.
+
+    Empty while that package is still in use, as for some tasks. ``None`` for any other setting.
+    """
+    for package, settings in _FOREIGN_SETTINGS.items():
+        if name in settings:
+            fact = f"The setting {key} is left over from {package.replace('_', '-')}"
+            return "" if package in sys.modules else f"{fact}. {settings[name]}"
+    return None
+
+
 def _warnings_on_settings(app: Any) -> Iterator[str]:
     """Warnings for settings spelled so that they are not read, such as ``lock_ttl``."""
     full_names = {name.removeprefix("singleton_"): name for name in SETTINGS}
@@ -178,6 +223,8 @@ def _warnings_on_settings(app: Any) -> Iterator[str]:
     for key in keys:
         name = key.lower()
         short = name.removeprefix(namespace or "celery_")
+        if leftover := describe_leftover(key, short):
+            yield leftover
         meant = next(
             (spelling for spelling in (name, short) if spelling in SETTINGS),
             about_locks.get(short, ""),

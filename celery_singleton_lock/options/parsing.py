@@ -35,6 +35,7 @@ from .lock_options import (
     parse_seconds,
     settings_changes,
 )
+from .lookalikes import describe_leftover
 from .names import (
     ATTRIBUTES,
     SETTINGS,
@@ -194,6 +195,11 @@ def _check_settings(app: Any) -> None:
             name = name[len(namespace) :].lower()
         if not name.startswith("singleton_") or name in SETTINGS:
             continue
+        leftover = describe_leftover(str(key), name)
+        if leftover == "":
+            continue
+        if leftover:
+            raise ConfigurationError(leftover)
         option = name.removeprefix("singleton_")
         if option in ATTRIBUTES:
             raise ConfigurationError(

@@ -10,8 +10,9 @@
 
         assert_duplicate(result, of=holder)
 
-``singleton_locks`` is a pytest fixture. Without pytest, use ``with fresh_locks(app):``. All helpers
-work with eager tasks and with a worker in a thread (``celery.contrib.testing``).
+``singleton_locks`` is a pytest fixture, and so is ``singleton_eager``, which also runs tasks
+eagerly. Without pytest, use ``with fresh_locks(app):``. All helpers work with eager tasks and with
+a worker in a thread (``celery.contrib.testing``).
 
 These context managers set up a situation:
 

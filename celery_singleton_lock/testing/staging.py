@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -17,6 +18,7 @@ from celery import uuid
 
 from ..app.locks import AppLocks
 from ..errors import ConfigurationError, Holder, StoreError
+from ..internals import cached_connections
 from ..locking.stores.base import LockStore
 from ..locking.stores.memory import MemoryStore
 from ..manual_lock import Lock, acquire_as_run
@@ -61,6 +63,22 @@ def fresh_locks(app: Any, longest_wait: float | timedelta = 5.0) -> Iterator[Non
                 yield
             finally:
                 timetable.clear()
+
+
+@contextmanager
+def without_servers(app: Any) -> Iterator[None]:
+    """For the fixture ``singleton_eager``: eager tasks, with the broker and results in memory."""
+    urls = dict.fromkeys(("broker_url", "broker_read_url", "broker_write_url"), "memory://")
+    urls["result_backend"] = "cache+memory://"
+    with ExitStack() as stack:
+        stack.enter_context(settings(app, **urls, task_always_eager=True, singleton_longest_wait=0))
+        for name, url in urls.items():
+            variable = f"CELERY_{name.upper()}"
+            if os.environ.get(variable):  # Celery prefers it to the setting
+                stack.enter_context(patch.dict(os.environ, {variable: url}))
+        for owner, attribute, empty in cached_connections(app):
+            stack.enter_context(patch.object(owner, attribute, empty))
+        yield
 
 
 @contextmanager

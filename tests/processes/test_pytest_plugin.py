@@ -98,6 +98,46 @@ def test_lock(singleton_locks):
 """).assert_outcomes(passed=1)
 
 
+@pytest.mark.by_version
+@pytest.mark.parametrize("source", ["app", "django", "environment"])
+def test_one_fixture_runs_tasks_without_any_server_and_then_restores_them(run, monkeypatch, source):
+    urls = {"broker_url": "redis://localhost:1/0", "result_backend": "redis://localhost:1/1"}
+    in_upper_case = {f"CELERY_{name.upper()}": url for name, url in urls.items()}
+    setup = {
+        "app": f"app.conf.update({urls})",
+        "django": f"app.config_from_object({in_upper_case}, namespace='CELERY')",
+    }
+    if source == "environment":
+        for name, url in in_upper_case.items():
+            monkeypatch.setenv(name, url)
+    run(f"""
+from celery_singleton_lock import LockHeldError, testing
+
+app = Celery("real")
+{setup.get(source, "")}
+
+@app.task(base=SingletonTask, shared=False, on_conflict="wait")
+def count(sku):
+    return sku
+
+def servers():
+    return app.producer_pool.connections.connection.transport_cls, type(app.backend).__name__
+
+def test_before():
+    assert servers() == ("redis", "RedisBackend")
+
+def test_eager(singleton_eager):
+    assert servers() == ("memory", "CacheBackend")
+    assert count.delay(7).get() == 7
+    with testing.held(count.lock(7)):
+        assert isinstance(count.delay(7).result, LockHeldError)
+
+def test_after():
+    assert servers() == ("redis", "RedisBackend")
+    assert not app.conf.task_always_eager
+""").assert_outcomes(passed=3)
+
+
 def test_the_plugin_can_be_disabled(run):
     text = "def test_locks(singleton_locks): ..."
 

@@ -86,7 +86,11 @@ SECTIONS = {
     ),
     "Fixtures for pytest": (
         "pytest finds these without an import.",
-        {"../_celery_singleton_lock_pytest": "singleton_locks singleton_off singleton_app"},
+        {
+            "../_celery_singleton_lock_pytest": (
+                "singleton_eager singleton_locks singleton_off singleton_app"
+            )
+        },
     ),
     "Custom lock stores": (None, {"testing/store_suite/__init__": ""}),
 }

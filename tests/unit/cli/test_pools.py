@@ -95,10 +95,21 @@ def test_doctor_counts_only_time_limits_that_are_enforced(
 
     found = json.loads(singleton_says("doctor", "--json")[1])
 
-    assert sum("No time limit applies to buy" in concern for concern in found["concerns"]) == (
-        not is_enforced
-    )
+    said_in = [
+        kind for kind in ("concerns", "notes") for line in found[kind] if "No time limit" in line
+    ]
+    can_be_set = pool in ("prefork", "gevent")
+    assert said_in == ([] if is_enforced else ["concerns" if can_be_set else "notes"])
     assert all(bool(setup["time_limit"]) == is_enforced for setup in found["setups"].values())
+
+
+def test_doctor_passes_on_the_threads_pool_with_a_note(singleton_says, app):
+    runs_on(app, "thread", "current")
+
+    code, said = singleton_says("doctor")
+
+    assert code == 0
+    assert "Note: No time limit applies to buy, because the threads pool" in said
 
 
 def test_without_workers_doctor_uses_the_worker_pool_setting(singleton_says, app):
