@@ -44,7 +44,7 @@ class Locks:
     raise :class:`~celery_singleton_lock.errors.StoreError` if the lock store is unreachable.
 
     Iterating and :meth:`status` also ask the broker, to count the calls in backlogs. If that does
-    not respond within two seconds, they log a warning and leave backlogs out for ten seconds.
+    not respond within a few seconds, they log a warning and leave backlogs out for ten seconds.
     """
 
     def __init__(self, app: Any) -> None:

@@ -61,6 +61,8 @@ def _warn_if_sent_by_holder(run: Run, holder: Holder) -> None:
             f"and keep it out of the lock_duplicate_window: with countdown={window:.10g}, or with "
             "an argument that makes it another call, such as the number of its batch"
         )
+    elif hold := run.options.lock_min_hold_from_start:
+        remedy = f"with countdown={hold:.10g} because of lock_min_hold_from_start"
     else:
         remedy = 'or set on_conflict="wait"'
     logger.warning(

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from functools import partial
 from types import FunctionType
@@ -200,16 +200,16 @@ def option_like(name: str) -> str | None:
     return known[near[0]] if near else max(continued, key=len, default=None)
 
 
-def describe_leftover(key: str, name: str) -> str | None:
+def describe_leftover(key: str, name: str, in_use: Collection[str] = ()) -> str:
     """What to do about another package's setting, which is spelt ``key``, and means ``name``.
 
-    Empty while that package is still in use, as for some tasks. ``None`` for any other setting.
+    Empty for any other setting, and for those of the packages ``in_use``.
     """
     for package, settings in _FOREIGN_SETTINGS.items():
-        if name in settings:
-            fact = f"The setting {key} is left over from {package.replace('_', '-')}"
-            return "" if package in sys.modules else f"{fact}. {settings[name]}"
-    return None
+        if name in settings and package not in in_use:
+            distribution = package.replace("_", "-")
+            return f"The setting {key} is left over from {distribution}. {settings[name]}"
+    return ""
 
 
 def _warnings_on_settings(app: Any) -> Iterator[str]:
@@ -223,7 +223,7 @@ def _warnings_on_settings(app: Any) -> Iterator[str]:
     for key in keys:
         name = key.lower()
         short = name.removeprefix(namespace or "celery_")
-        if leftover := describe_leftover(key, short):
+        if leftover := describe_leftover(key, short, in_use=sys.modules):
             yield leftover
         meant = next(
             (spelling for spelling in (name, short) if spelling in SETTINGS),

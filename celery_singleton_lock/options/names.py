@@ -117,9 +117,9 @@ _IN_MESSAGES = re.compile(
 
 def is_unset(name: str, value: Any) -> bool:
     """Whether an option or a setting is ``None``, or empty, as after ``NAME=`` in a .env file."""
-    # An empty prefix is part of today's keys. An empty idempotency key has to remain an error,
-    # or orders would silently run twice.
-    if name in ("singleton_key_prefix", "lock_idempotency_key"):
+    # An empty prefix is part of today's keys. Empty names of arguments have to remain an error, or
+    # calls would silently overlap or run twice.
+    if name in ("singleton_key_prefix", "lock_args", "lock_idempotency_key"):
         return value is None
     if isinstance(value, list):
         return value == [""]  # what split(",") makes of empty text

@@ -195,10 +195,7 @@ def _check_settings(app: Any) -> None:
             name = name[len(namespace) :].lower()
         if not name.startswith("singleton_") or name in SETTINGS:
             continue
-        leftover = describe_leftover(str(key), name)
-        if leftover == "":
-            continue
-        if leftover:
+        if leftover := describe_leftover(str(key), name):
             raise ConfigurationError(leftover)
         option = name.removeprefix("singleton_")
         if option in ATTRIBUTES:

@@ -12,6 +12,8 @@ from typing import Any, get_args, get_type_hints
 from .lock_options import LockOptions
 from .names import DEDUPLICATING_SCOPES
 
+_SAME_HASH_EVERYWHERE = "bool", "int", "float", "decimal", "uuid"
+
 
 def warn_of_unordered_sets(tasks: Sequence[Any]) -> Iterator[str]:
     """One warning for each task whose calls are compared by an argument with such a model."""
@@ -22,7 +24,7 @@ def warn_of_unordered_sets(tasks: Sequence[Any]) -> Iterator[str]:
             yield (
                 f"Equal calls of {task.name} may not count as duplicates, because pydantic sends "
                 f"a set in an order that differs between processes: {', '.join(fields)}. Declare "
-                "each as in Annotated[set[str], pydantic.PlainSerializer(sorted)]"
+                "each as in Annotated[set[str], PlainSerializer(lambda s: sorted(s, key=str))]"
             )
 
 
@@ -52,6 +54,8 @@ def _unordered_fields(annotations: Sequence[Any]) -> Iterator[str]:
     """Look at each model in these annotations, also in ``Order | None`` or ``list[Order]``."""
     for annotation in annotations:
         yield from _unordered_fields(get_args(annotation))
+        if hasattr(annotation, "model_rebuild"):  # pydantic may not have built its schema yet
+            annotation.model_rebuild(raise_errors=False)
         yield from _sets_in(getattr(annotation, "__pydantic_core_schema__", None), field="root")
 
 
@@ -64,7 +68,8 @@ def _sets_in(schema: Any, field: str) -> Iterator[str]:
         return
     if schema.get("serialization") or schema.get("serialization_exclude"):
         return
-    if schema.get("type") in ("set", "frozenset"):
+    is_set = schema.get("type") in ("set", "frozenset")
+    if is_set and schema.get("items_schema", {}).get("type") not in _SAME_HASH_EVERYWHERE:
         yield field
     for key, part in schema.items():
         if key == "fields" and isinstance(part, dict):

@@ -68,6 +68,17 @@ def test_a_last_step_within_the_window_gets_a_warning_too(
     assert office.ran == ([1] if is_dropped else [1, order])
 
 
+def test_and_so_does_one_within_the_minimum_hold(box_office, caplog):
+    office = box_office(on_conflict="skip", lock_min_hold_from_start=60)
+    office.script = [lambda task: task.delay("gig", 1).id]
+
+    office.buy.delay("gig", 1)
+    office.run_all()
+
+    (warning,) = warnings(caplog)
+    assert "countdown=60" in warning
+
+
 @pytest.mark.parametrize("options", OPTIONS.values(), ids=OPTIONS)
 def test_any_other_duplicate_gets_none(box_office, caplog, options):
     office = box_office(**options)

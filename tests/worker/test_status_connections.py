@@ -51,7 +51,7 @@ def new_view(private_server):
 def view(request, new_view, private_server, caplog):
     is_redis = request.param == "redis"
     yield new_view(private_server.url() if is_redis else request.getfixturevalue("rabbitmq").url)
-    assert not caplog.get_records("call")  # as if the broker had not answered
+    assert "WARNING" not in [record.levelname for record in caplog.get_records("call")]
 
 
 def test_a_page_of_locks_needs_no_new_connection(view, opened):
@@ -102,17 +102,19 @@ def test_a_forked_child_leaves_the_connections_of_its_parent_alone(view, opened)
     assert opened == []
 
 
-def test_a_broker_that_hangs_is_asked_only_once(new_view, private_server, opened, caplog):
+@pytest.mark.parametrize(("fault", "warnings"), [("forget", 0), ("freeze", 1)])
+def test_a_silent_connection_is_replaced_once(
+    new_view, private_server, opened, caplog, request, fault, warnings
+):
     proxy = FaultProxy(private_server.port)
+    request.addfinalizer(proxy.stop)
     view = new_view(proxy.url())
     view(0)
-    proxy.freeze()
+    getattr(proxy, fault)()
+    view(1)
     opened.clear()
 
-    view(1)
     view(2)
 
-    proxy.stop()
     assert opened == []
-    (warning,) = caplog.messages
-    assert "backlogs are not counted" in warning
+    assert caplog.text.count("backlogs are not counted") == warnings

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
@@ -73,13 +72,10 @@ def _ask_broker(app: Any, queues: Iterable[str], key: str) -> dict[Backlog, int]
     """As :func:`count_backlogs`, over the last call's connection: a view may ask for many locks."""
     reused, _ = _FREE_BROKERS.get(app).take()
     if reused:
-        began_at = time.monotonic()
         try:
             return reused.count(queues, key)  # type: ignore[no-any-return]
-        except Exception:
-            # The broker may have closed that connection. But one that hangs gets no second try.
-            if time.monotonic() - began_at >= ANSWERS_IN:
-                raise
+        except Exception as error:  # noqa: BLE001 -- the broker or a proxy may have dropped it
+            logger.debug("Could not reuse the connection to the broker: %r", error)
     connection = impatient_connection(app)
     if connection.transport.driver_name not in TIMEOUT_OPTIONS:
         return {}  # other brokers have no backlogs

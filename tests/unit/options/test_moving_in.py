@@ -45,7 +45,7 @@ def complaints(namespace, settings):
 
 @pytest.mark.parametrize(("namespace", "form", "case"), SPELLINGS)
 @pytest.mark.parametrize(("package", "name", "advice"), LEFTOVERS)
-def test_a_leftover_setting_is_named_with_what_to_do_once_its_package_is_gone(
+def test_a_leftover_setting_is_named_with_what_to_do(
     monkeypatch, namespace, form, case, package, name, advice
 ):
     key = case(form.format(name))
@@ -57,7 +57,8 @@ def test_a_leftover_setting_is_named_with_what_to_do_once_its_package_is_gone(
     assert line.startswith(f"The setting {key} is left over from {package}. ")
     assert advice in line
     monkeypatch.setitem(sys.modules, module, ModuleType(module))  # some tasks still use it
-    assert complaints(namespace, {key: 60}) == []
+    looks_like_ours = name.startswith("singleton_") and key != name.upper()  # then it is an error
+    assert complaints(namespace, {key: 60}) == ([line] if looks_like_ours else [])
 
 
 def test_a_refused_duplicate_raises_what_celery_singleton_raises():

@@ -82,7 +82,7 @@ EMPTY = ["", " ", "\r", '""', "''"]
 
 
 @pytest.mark.parametrize("empty", EMPTY, ids=repr)
-@pytest.mark.parametrize("option", sorted({*ATTRIBUTES} - {"lock_idempotency_key"}))
+@pytest.mark.parametrize("option", sorted({*ATTRIBUTES} - {"lock_args", "lock_idempotency_key"}))
 def test_an_empty_option_is_not_set(option, empty):
     expected = effective(new_app(), **{option: None})
     if option == "lock_name" and empty:  # it has always been part of the keys
@@ -103,7 +103,7 @@ def test_an_empty_setting_is_not_set(name, empty):
         assert own_setting(app, name) is None
 
 
-@pytest.mark.parametrize("option", ["lock_rate", "lock_headers", "lock_args"])
+@pytest.mark.parametrize("option", ["lock_rate", "lock_headers"])
 def test_an_empty_list_of_values_is_not_set(option):
     empty = ""
 
@@ -113,9 +113,10 @@ def test_an_empty_list_of_values_is_not_set(option):
 
 
 @pytest.mark.parametrize("empty", [*EMPTY, [""]], ids=repr)
-def test_an_empty_idempotency_key_does_not_switch_it_off(empty):
-    with pytest.raises(ConfigurationError, match="lock_idempotency_key of task"):
-        effective(new_app(), lock_idempotency_key=empty)
+@pytest.mark.parametrize("option", ["lock_args", "lock_idempotency_key"])
+def test_an_empty_name_of_an_argument_does_not_switch_its_option_off(option, empty):
+    with pytest.raises(ConfigurationError, match=f"{option} of task"):
+        effective(new_app(), **{option: empty})
 
 
 def test_an_empty_value_hides_neither_a_setting_nor_its_other_spelling():

@@ -99,6 +99,10 @@ class Sorted(Document):
         return sorted(tags)
 
 
+class Deferred(Document, defer_build=True):
+    pass
+
+
 @dataclass
 class Labels:
     tags: frozenset[str]
@@ -116,11 +120,14 @@ def model(annotation, default=...):
         (Document | None, "tags"),
         (Labels, "tags"),
         (RootModel[set[str]], "root"),
-        (model(frozenset[int]), "tags"),
+        (model(frozenset), "tags"),
+        (Deferred, "tags"),
         (model(set[str] | int | None), "tags"),
         (model(dict[str, list[set[str]]]), "tags"),
         (create_model("Batch", first=(Document, ...), others=(list[Document], ...)), "tags"),
         (Sorted, None),
+        (model(set[int]), None),
+        (model("Undefined"), None),
         (model(Annotated[set[str], PlainSerializer(sorted)]), None),
         (model(set[str], Field(exclude=True)), None),
         (model(dict, {"type": "set"}), None),
@@ -164,7 +171,7 @@ def test_but_only_if_calls_are_compared_by_it(options, is_compared):
 
 
 def test_the_remedy_gives_equal_models_one_key():
-    remedied = model(Annotated[set[int], PlainSerializer(sorted)])
+    remedied = model(Annotated[set[int], PlainSerializer(lambda s: sorted(s, key=str))])
     ingest = define(new_app())
 
     def keys(kind):  # 0 and 8 collide in a small set, so they stay in the order of their insertion
