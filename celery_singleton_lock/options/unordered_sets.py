@@ -12,6 +12,7 @@ from typing import Any, get_args, get_type_hints
 from .lock_options import LockOptions
 from .names import DEDUPLICATING_SCOPES
 
+#: A set of these has the same order in every process, so its keys are stable as they are.
 _SAME_HASH_EVERYWHERE = "bool", "int", "float", "decimal", "uuid"
 
 

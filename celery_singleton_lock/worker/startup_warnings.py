@@ -16,7 +16,7 @@ from ..escaping import MUTED, TO_UNMUTE, are_loggers_muted, short_repr, shorten
 from ..internals import is_of_package
 from ..messages.broker import has_one_active_consumer, has_quorum_queues, read_visibility_timeout
 from ..messages.other_brokers import is_untested
-from ..options.lock_options import LockOptions, own_setting
+from ..options.lock_options import LockOptions, is_enabled, own_setting
 from ..options.lookalikes import warn_of_lookalikes, warn_of_missing_bases
 from ..options.names import add_namespace
 from ..options.parsing import DEFAULT_KEY_PREFIX
@@ -94,7 +94,7 @@ def _all_task_warnings(worker: Any, names: Names) -> Iterator[str]:
 
 def _warnings_on_missing_prefix(app: Any) -> Iterator[str]:
     """Warn if a prefix keeps Celery's keys apart from those of other apps, but not the locks."""
-    if own_setting(app, "singleton_key_prefix") is not None:
+    if own_setting(app, "singleton_key_prefix") is not None or not is_enabled(app):
         return
     for setting in "broker_transport_options", "result_backend_transport_options":
         prefix = (app.conf.get(setting) or {}).get("global_keyprefix")
@@ -102,16 +102,15 @@ def _warnings_on_missing_prefix(app: Any) -> Iterator[str]:
             continue
         locks = AppLocks.of(app)
         name = prefix.rstrip(":_-.")  # the result backend adds a separator if there is none
-        if locks.store.is_shared_between_processes and not locks.address.key_prefix.startswith(
-            name
-        ):
-            without_braces = re.sub("[{}]", "", name)  # a lock key has its own hash tag
+        inherited = locks.address.key_prefix.removesuffix(DEFAULT_KEY_PREFIX)
+        if locks.store.is_shared_between_processes and not inherited.startswith(name):
+            # Without braces, because a lock key has its own hash tag.
+            suggested = f"{re.sub('[{}]', '', name)}:{DEFAULT_KEY_PREFIX}"
             yield (
                 f"The locks lack the global_keyprefix {short_repr(prefix)} of {setting}, so "
                 "another environment on their Redis can cause this one's tasks to be skipped. Set "
-                f"singleton_key_prefix = {f'{without_braces}:singleton:'!r} in all processes at "
-                f"once, while no lock is held. To keep today's locks, set it to "
-                f"{DEFAULT_KEY_PREFIX!r}"
+                f"singleton_key_prefix = {suggested!r} in all processes at once, while no lock is "
+                f"held. To keep today's locks, set it to {DEFAULT_KEY_PREFIX!r}"
             )
             return
 

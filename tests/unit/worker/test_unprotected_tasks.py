@@ -77,6 +77,7 @@ def test_a_prefix_that_the_locks_lack_gets_a_warning_with_two_remedies(settings)
         prefixes(results="staging") | IN_RESULTS,
         prefixes(broker="staging:") | {"singleton_key_prefix": "singleton:"},
         prefixes(broker="staging:") | {"singleton_store_url": "memory://"},
+        prefixes(broker="staging:") | {"singleton_enabled": False},
     ],
 )
 def test_no_other_prefix_does(settings):
