@@ -131,6 +131,9 @@ def _dismiss_poller(poller: Any, _: threading.Thread, patch: pytest.MonkeyPatch)
 
 
 def _dismiss_closer(free_list: Any, thread: threading.Thread, _: pytest.MonkeyPatch) -> None:
+    # Fixtures close their stores, but nobody else would close a connection to the broker.
+    if any(hasattr(connection, "count") for connection, _ in list(free_list._entries)):
+        free_list.close()
     free_list._closer = None
     for closer in getattr(thread, "_args", ()):
         closer.set()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any
 
 from ...app.locks import AppLocks
@@ -111,5 +110,7 @@ class _ReusableBroker:
     def disconnect(self) -> None:
         """Close it, also if it is broken."""
         self._broker.close()
-        with suppress(*self._connection.connection_errors):
+        try:
             self._connection.release()
+        except Exception as error:  # noqa: BLE001 -- it must not end the thread of the FreeList
+            logger.debug("Could not close the connection to the broker: %r", error)

@@ -105,7 +105,8 @@ class Reader:
         """What the block says, after what its file has already."""
         text = block.text.replace("localhost:6379", f"localhost:{self._server.port}")
         extends_shop = block.is_addition and block.name == _TUTORIAL_APP.name
-        if (extends_shop or "from shop import" in text) and not any(self._folder.glob("shop*")):
+        imports_shop = "from shop import" in text or "import shop" in text
+        if (extends_shop or imports_shop) and not any(self._folder.glob("shop*")):
             self._save(_TUTORIAL_APP)
         if not block.is_addition:
             return text
