@@ -173,13 +173,15 @@ def test_doctor_names_each_worker_that_is_set_up_wrongly(shop, wrong):
         found = json.loads(
             in_a_shell(shop, "doctor", "--json", "--timeout=5", task_routes=routes)[1]
         )
-        return found["concerns"] if len(found["setups"]) == 1 + len(wrong) else None
+        return found if len(found["setups"]) == 1 + len(wrong) else None
 
-    concerns = wait_until(found, "all answer")
+    report = wait_until(found, "all answer")
+    concerns = report["concerns"]
 
     # Then each of them is named, with the reason
     for name, (_, reason) in wrong.items():
-        assert any(f"{name}@" in line and reason in line for line in concerns), (name, concerns)
+        lines = report["notes"] if name == "threads" else concerns
+        assert any(f"{name}@" in line and reason in line for line in lines), (name, lines)
     assert any("queue mails" in line and "1 message waiting" in line for line in concerns), concerns
 
 
