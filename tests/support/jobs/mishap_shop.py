@@ -42,7 +42,9 @@ def work(self, event, who):
             wait_at_gate(self.name, self.request.id)
         if stop == "retry" and not self.request.retries:
             raise self.retry(countdown=app.conf.retry_delay)
-        note(f"{self.name} has served", who)
+        # Equal ticks are different work once they are a second apart, so each one counts.
+        work = self.request.id if self.name == "periodic" else who
+        note(f"{self.name} has served", work)
 
 
 def stop_before_release(sender, **_):
