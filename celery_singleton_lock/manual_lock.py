@@ -357,9 +357,9 @@ class Lock:
 
 
 def _as_seconds(wait_timeout: float | timedelta | str) -> float:
-    if is_unset("wait_timeout", wait_timeout):
-        return 0.0
     if isinstance(wait_timeout, str):
+        if is_unset("wait_timeout", wait_timeout):
+            return 0.0
         return parse_seconds(wait_timeout, "wait_timeout", may_be_zero=True) or 0.0
     return wait_timeout.total_seconds() if isinstance(wait_timeout, timedelta) else wait_timeout
 

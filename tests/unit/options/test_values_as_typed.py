@@ -14,7 +14,7 @@ from celery_singleton_lock.app.address import find_store
 from celery_singleton_lock.options.limits import warn_of_thousands
 from celery_singleton_lock.options.lock_options import is_enabled, longest_wait, own_setting
 from celery_singleton_lock.options.names import ATTRIBUTES, SETTINGS
-from celery_singleton_lock.testing import fresh_locks
+from celery_singleton_lock.testing import fresh_locks, held
 from celery_singleton_lock.worker.startup_warnings import warnings_on_setup
 
 
@@ -129,6 +129,15 @@ def test_an_empty_key_prefix_is_still_no_prefix():
     app = new_app(singleton_store_url="memory://", singleton_key_prefix="")
 
     assert find_store(app).key_prefix == ""
+
+
+def test_acquire_takes_empty_text_for_its_default_but_not_none_which_may_mean_for_ever():
+    stock = lock(new_app(singleton_store_url="memory://"), "stock")
+
+    with held(stock):
+        assert stock.acquire(wait_timeout="") is None
+        with pytest.raises(TypeError):
+            stock.acquire(wait_timeout=None)
 
 
 def test_a_manual_lock_has_its_defaults_for_empty_values():
