@@ -23,13 +23,13 @@ from .app.schedules import beat_intervals
 from .app.this_worker import call_in_spawned_children
 from .escaping import escape, get_logger, shorten
 from .inspection import Locks
+from .inspection.snapshots import LockSnapshot, with_limits, with_seats
 from .locking.keys import lock_name_of
 from .locking.stores.terms import UNLIMITED
 from .mutexes import new_mutex
 from .options.lock_options import is_enabled
 from .options.policies import POLICIES
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
-from .views import LockSnapshot, with_limits, with_seats
 
 logger = get_logger(__name__)
 

@@ -9,21 +9,26 @@ from typing import Any
 
 import click
 
-from ..discarding import Discard, Found, broker_for_commands, describe_unreachable, refuse_if_shared
+from ..inspection.discarding import (
+    Discard,
+    Found,
+    broker_for_commands,
+    describe_unreachable,
+    refuse_if_shared,
+)
+from ..inspection.layout import escaped, plural, with_details
+from ..inspection.remote import ask_workers, connected
 from ..worker.backlog.survey import count_backlogs
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import (
     EXIT_FAILURE,
     Subcommand,
     as_json,
-    ask_workers,
     command_error,
-    connected,
     more_queues,
     refusal_as_error,
     timeout,
 )
-from .layout import escaped, plural, with_details
 from .lookup import describe_sharing, matching_names
 from .output import confirm, echo, echo_json
 from .targets import call_options, parse_target

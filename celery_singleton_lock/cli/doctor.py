@@ -15,24 +15,19 @@ from ..app.task_pauses import TaskPauses
 from ..errors import Holder
 from ..escaping import shorten
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, lock_name_of
-from ..options.names import add_namespace
-from ..views import LockSnapshot, with_limits
-from ..worker.brokers import sqs
-from ..worker.brokers.access import default_queue, known_queues
-from ..worker.diagnostics import PACKAGES
-from ..worker.pools import Pool
-from ..worker.startup_warnings import (
-    IGNORED_LIMITS,
-    tasks_that_lock,
-    warnings_on_missing_time_limits,
-    warnings_on_setup,
+from ..inspection.calls import overdue_reservations
+from ..inspection.descriptions import (
+    MOST_NAMED,
+    age,
+    as_data,
+    describe_holder,
+    describe_overrides,
+    describe_task,
+    short,
+    span,
+    task_pause_as_data,
 )
-from .calls import overdue_reservations
-from .common import EXIT_FAILURE, Subcommand, as_json, timeout
-from .fleet import Fleet, Setup, ask_fleet, fetch_pools
-from .fleet_warnings import differences, unread_queues, warn_if_ignored, worker_warnings
-from .layout import (
+from ..inspection.layout import (
     INDENT,
     escaped,
     in_one_line,
@@ -43,24 +38,27 @@ from .layout import (
     suggest,
     with_details,
 )
-from .liveness import DEAD, RunStates
-from .lookup import MOST_NAMED
-from .output import (
-    NOT_CHECKED,
-    age,
-    as_data,
-    describe_holder,
-    describe_overrides,
-    describe_task,
-    echo,
-    echo_json,
-    short,
-    span,
-    task_pause_as_data,
+from ..inspection.liveness import DEAD, RunStates
+from ..inspection.queues import Queues
+from ..inspection.rows import oldest_first
+from ..inspection.snapshots import LockSnapshot, with_limits
+from ..locking.keys import is_wildcard, lock_name_of
+from ..options.names import add_namespace
+from ..worker.brokers import sqs
+from ..worker.brokers.access import default_queue, known_queues
+from ..worker.diagnostics import PACKAGES
+from ..worker.pools import Pool
+from ..worker.startup_warnings import (
+    IGNORED_LIMITS,
+    tasks_that_lock,
+    warnings_on_missing_time_limits,
+    warnings_on_setup,
 )
-from .queues import Queues
+from .common import EXIT_FAILURE, Subcommand, as_json, timeout
+from .fleet import Fleet, Setup, ask_fleet, fetch_pools
+from .fleet_warnings import differences, unread_queues, warn_if_ignored, worker_warnings
+from .output import NOT_CHECKED, echo, echo_json
 from .release import how_to_end
-from .rows import oldest_first
 from .tables import Column, echo_table
 
 #: Seconds that SQS has for an answer at least. It is further away than the workers.

@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 from ..app.locks import AppLocks
 from ..app.task_pauses import TaskPause
 from ..inspection import Locks
+from ..inspection.layout import with_details
+from ..inspection.remote import ask_workers, call_with_timeout
+from ..inspection.snapshots import LockSnapshot, survey, with_seats
 from ..locking.keys import probe_key
 from ..locking.stores.base import Claimant, LockRequest
-from ..views import LockSnapshot, survey, with_seats
 from ..worker.diagnostics import describe_setup
 from ..worker.pools import Pool, pool_name, pool_named
 from ..worker.remote_command import COMMAND, why_no_remote_control
-from .common import ask_workers, call_with_timeout
-from .layout import with_details
 
 #: Attributes that say which lock a call of a task has. Plain tasks have none of them.
 _WHICH_LOCK = ("lock_name", "lock_args", "lock_scope")

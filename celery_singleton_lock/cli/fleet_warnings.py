@@ -9,9 +9,9 @@ from typing import Any
 from celery.exceptions import CeleryCommandException
 
 from ..app.commands import celery_command
+from ..inspection.layout import by_workers, plural, remedy, with_details
 from ..worker.remote_command import why_no_remote_control
 from .fleet import Fleet, Setup, ask_fleet
-from .layout import by_workers, plural, remedy, with_details
 
 #: Seconds by which two clocks may differ without a warning.
 CLOCKS_DIFFER = 1.0

@@ -6,24 +6,23 @@ from typing import Any
 
 import click
 
-from ..views import LockSnapshot
-from .common import EXIT_FAILURE, Subcommand, as_json, timeout
-from .fleet_warnings import why_locks_may_be_elsewhere
-from .layout import with_details
-from .liveness import BY_RENEWALS, RunStates
-from .output import (
+from ..inspection.descriptions import (
     describe_overrides,
     describe_rate,
     describe_tenure,
     describe_waiting_count,
-    echo,
-    echo_json,
     seats_taken,
     span,
 )
+from ..inspection.layout import with_details
+from ..inspection.liveness import BY_RENEWALS, RunStates
+from ..inspection.snapshots import LockSnapshot
+from ..inspection.waiters import describe_waiters, list_waiters
+from ..inspection.waits import describe_last
+from .common import EXIT_FAILURE, Subcommand, as_json, timeout
+from .fleet_warnings import why_locks_may_be_elsewhere
+from .output import echo, echo_json
 from .targets import call_options, find_call, similar_lock_hints
-from .waiters import describe_waiters, list_waiters
-from .waits import describe_last
 
 
 @click.command(

@@ -15,19 +15,20 @@ from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError
 from ..escaping import escape, shorten
 from ..inspection import Locks
+from ..inspection.descriptions import MOST_NAMED, amount, describe_overrides, until
+from ..inspection.layout import remedy, singleton_command, suggest, with_details
+from ..inspection.snapshots import LockSnapshot, lock_snapshot, with_limits
 from ..locking.keys import is_wildcard, lock_name_of
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import Rate
 from ..options.limits import INFINITE, parse_limit, parse_rates
 from ..options.lock_options import LockOptions
 from ..options.signatures import first_name
-from ..views import LockSnapshot, lock_snapshot, with_limits
 from .common import Subcommand, command_error, refusal_as_error, timeout
 from .fleet import no_worker_checked, setups_unless_down
 from .fleet_warnings import warn_if_ignored
-from .layout import remedy, singleton_command, suggest, with_details
-from .lookup import MOST_NAMED, describe_sharing
-from .output import amount, confirm, describe_overrides, until
+from .lookup import describe_sharing
+from .output import confirm
 from .parsing import duration, parse_value
 from .targets import Target, call_options, parse_target
 

@@ -8,17 +8,12 @@ from typing import Any
 import click
 
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, lock_name_of
-from ..views import LockSnapshot
-from .calls import first_queued_orders, reserved_calls
-from .common import Subcommand, as_json, fetch_arguments, more_queues, timeout
-from .fleet_warnings import why_locks_may_be_elsewhere
-from .layout import escaped, plural
-from .liveness import BY_RENEWALS, RunStates, is_alive
-from .lookup import matching_names
-from .output import age, describe_overrides, describe_task, echo, echo_guess, echo_json
-from .parsing import duration, names_like
-from .rows import (
+from ..inspection.calls import first_queued_orders, reserved_calls
+from ..inspection.descriptions import age, describe_overrides, describe_task
+from ..inspection.layout import escaped, plural
+from ..inspection.liveness import BY_RENEWALS, RunStates, is_alive
+from ..inspection.remote import fetch_arguments
+from ..inspection.rows import (
     all_locks,
     oldest_first,
     rate_cells,
@@ -28,6 +23,13 @@ from .rows import (
     steps_cell,
     troubled_first,
 )
+from ..inspection.snapshots import LockSnapshot
+from ..locking.keys import is_wildcard, lock_name_of
+from .common import Subcommand, as_json, more_queues, timeout
+from .fleet_warnings import why_locks_may_be_elsewhere
+from .lookup import matching_names
+from .output import echo, echo_guess, echo_json
+from .parsing import duration, names_like
 from .tables import Column, cut_middle, cut_start, echo_table
 
 #: The states from the store, and "dead", derived from workers' answers and missed renewals.

@@ -14,6 +14,17 @@ from ..app.task_pauses import TaskPauses
 from ..errors import Holder
 from ..escaping import escape, shorten, strip_quotes
 from ..inspection import Locks
+from ..inspection.calls import call_entries
+from ..inspection.descriptions import (
+    MOST_NAMED,
+    SHOWN,
+    describe_tenure,
+    holder_name,
+    is_in_queue,
+    short,
+)
+from ..inspection.layout import lines, remedy, singleton_command
+from ..inspection.snapshots import LockSnapshot, with_seats
 from ..locking.keys import (
     is_wildcard,
     lock_name_of,
@@ -25,16 +36,10 @@ from ..locking.keys import (
     wildcard_key,
 )
 from ..locking.stores.base import LockStatus
-from ..views import LockSnapshot, with_seats
 from ..worker.startup_warnings import tasks_that_lock
-from .calls import call_entries
 from .common import command_error
-from .layout import lines, remedy, singleton_command
-from .output import SHOWN, describe_tenure, is_in_queue, short
-from .parsing import names_like, task_ids
+from .parsing import names_like, parse_task_ids
 
-#: How many locks an error names at most, if several may be meant.
-MOST_NAMED = 10
 #: The digest of a lock, or its first characters as lists show them.
 _DIGEST = re.compile(r"(?<![0-9A-Za-z])[0-9a-f]{8,40}(?![0-9A-Za-z])")
 _WITH_NAME = re.compile(r"(?<=:)[0-9a-f]{8,40}(?![0-9A-Za-z])")
@@ -150,7 +155,7 @@ def find_call_entry(app: Any, typed: str, task_id: str | None) -> LockSnapshot |
 def _with_id(typed: str, held: Sequence[LockSnapshot]) -> list[tuple[str, str | None]]:
     """The lock key and task id of each holder whose whole id is in the text."""
     # A text with a lock in it is about that lock, even if it also names a run that has another.
-    ids = [typed] if _WITH_NAME.search(typed) else task_ids(typed)
+    ids = [typed] if _WITH_NAME.search(typed) else parse_task_ids(typed)
     holders = [
         (status.key, one.task_id) for status in held for one in status.holders if one.task_id
     ]
@@ -274,18 +279,13 @@ def choose_holder(status: LockSnapshot, typed: str | None) -> Holder:
     raise command_error(f"Not released: {fault}. Add one of these options:", *choices)
 
 
-def holder_name(holder: Holder) -> str:
-    """Its task id. Holders of manual locks have none, and may share a process, but no lease."""
-    return escape(holder.task_id) or f"lease:{holder.fencing_token}"
-
-
 def _holders_named(typed: str, holders: Sequence[Holder]) -> list[Holder]:
     """The holders that a text names in full, or as a narrow terminal has cut them."""
     if exact := [holder for holder in holders if holder_name(holder) == escape(typed)]:
         return exact
     if cut := re.fullmatch(r"(.+)(?:\u2026|\.\.\.)", strip_quotes(typed)):
         return [holder for holder in holders if holder_name(holder).startswith(cut[1])]
-    ids = task_ids(typed)
+    ids = parse_task_ids(typed)
     return [holder for holder in holders if holder_name(holder) in ids or _begins(holder, typed)]
 
 

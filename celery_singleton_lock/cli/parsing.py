@@ -20,28 +20,13 @@ from uuid import UUID
 import click
 
 from ..escaping import short_repr, shorten, strip_quotes
+from ..inspection.why.task_ids import task_ids
 from ..options.limits import LONGEST, read_duration
 
 #: How many arguments of a call are tried in other spellings.
 MOST_SPELLED = 4
 #: In how many ways a call is read. That is enough for so many numbers, and each costs a look-up.
 MOST_READINGS = 3**MOST_SPELLED
-#: How a text names a run, the surest way first.
-_TASK_ID_PATTERNS = (
-    # shop.report[ID], in Celery's log
-    re.compile(r"\[([^][\s'\"]+)(?:\]|$)"),
-    # task ID on celery@host (pid 7), in our messages
-    re.compile(r"\btask (\S+) on \S+ \(pid"),
-    # the key of a result, Flower's address, or <AsyncResult: ID>
-    re.compile(r"celery-task-meta-([^\s'\"]+)|/task/([^\s'\"?]+)|AsyncResult: ([^\s>]+)"),
-    # "task_id": "ID", or task_id=ID
-    re.compile(r"""task_?id['"]?\s*[:=]\s*['"]?([^\s'",}]+)"""),
-    # any UUID
-    re.compile(r"\b([0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12})\b", re.I),
-)
-#: Characters that only look like a hyphen, and characters without a width. Chats put them in.
-_LIKE_ASCII = dict.fromkeys((0x2010, 0x2011, 0x2012, 0x2013), "-")
-_LIKE_ASCII |= dict.fromkeys((0x200B, 0x2060, 0xFEFF), "")
 _CURLY = str.maketrans("\u2018\u2019\u201c\u201d", "''\"\"")
 
 
@@ -61,31 +46,12 @@ def duration(text: str) -> float:
     return seconds
 
 
-def task_ids(text: str) -> list[str]:
-    """Candidates for the task id in a pasted text, such as a log line or a URL of Flower.
-
-    They range from the text as it is to the most likely id, which comes last.
-
-    Raises:
-        click.UsageError: It names several runs.
-    """
-    clean = text.translate(_LIKE_ASCII)
-    ids = _ids_in(clean)
-    if len(ids) > 1:
-        raise click.UsageError(f"Found several task ids. Pass only one: {', '.join(ids)}")
-    lower = [task_id.lower() for task_id in ids]
-    stripped = strip_quotes(clean).strip("<>(){}[]*#!?|")
-    others = [strip_quotes(clean), stripped, strip_quotes(stripped, strip_punctuation=True)]
-    return _distinct([text, *others, *lower, *ids])
-
-
-def _ids_in(text: str) -> list[str]:
-    """The task ids that the first matching pattern finds."""
-    for pattern in _TASK_ID_PATTERNS:
-        groups = [group for match in pattern.finditer(text) for group in match.groups()]
-        if groups:
-            return _distinct(groups)
-    return []
+def parse_task_ids(text: str) -> list[str]:
+    """Candidates for the task id in a pasted text. A text with several is a usage error."""
+    try:
+        return task_ids(text)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
 
 
 def names_like(text: str, known: Iterable[str]) -> list[str]:
@@ -289,9 +255,3 @@ def _spellings(value: Any) -> list[Any]:
         with suppress(ValueError, ArithmeticError):
             meant.append(parse(value))
     return meant
-
-
-def _distinct(texts: Iterable[str]) -> list[str]:
-    """The texts without empty ones and duplicates. Of duplicates, the last one stays."""
-    last_first = dict.fromkeys(reversed(list(texts)))
-    return [text for text in reversed(last_first) if text]

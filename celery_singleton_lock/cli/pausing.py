@@ -11,13 +11,14 @@ from ..app.task_pauses import TaskPauses
 from ..errors import Holder
 from ..escaping import shorten
 from ..inspection import Locks
+from ..inspection.descriptions import describe_ownership, describe_pause, short, span
+from ..inspection.layout import suggest, with_details
+from ..inspection.snapshots import with_seats
 from ..locking.keys import lock_name_of
-from ..views import with_seats
 from .common import Subcommand, command_error, refusal_as_error, timeout
 from .fleet import Setup, no_worker_checked, setups_unless_down
-from .layout import suggest, with_details
 from .lookup import describe_sharing
-from .output import confirm, describe_ownership, describe_pause, short, span
+from .output import confirm
 from .parsing import duration
 from .targets import parse_target
 

@@ -12,15 +12,16 @@ from ..app.commands import celery_command
 from ..errors import Holder
 from ..escaping import escape
 from ..inspection import Locks
+from ..inspection.descriptions import describe_holder, describe_ownership, describe_tenure, short
+from ..inspection.layout import lines, remedy, with_details
+from ..inspection.liveness import RENEWS, RUNS, SILENT, UNKNOWN, RunStates, describe, is_alive
+from ..inspection.snapshots import LockSnapshot, lock_snapshot
 from ..locking.keys import is_success_key
-from ..views import LockSnapshot, lock_snapshot
 from ..worker.remote_command import why_no_remote_control
 from .common import Subcommand, command_error, timeout
 from .fleet import ask_setups, fetch_pools
-from .layout import lines, remedy, with_details
-from .liveness import RENEWS, RUNS, SILENT, UNKNOWN, RunStates, describe, is_alive
 from .lookup import choose_holder, find_call_entry, find_held_lock
-from .output import confirm, describe_holder, describe_ownership, describe_tenure, echo, short
+from .output import confirm, echo
 
 #: The task id of the run that has succeeded, in the error or the log message of its duplicate.
 _SUCCESS = re.compile(r"already succeeded as task (.+), which started at ")

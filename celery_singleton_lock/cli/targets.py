@@ -13,13 +13,14 @@ from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError, KeyDerivationError
 from ..escaping import escape, shorten
 from ..inspection import Locks
+from ..inspection.descriptions import describe_ownership, is_in_queue, short
+from ..inspection.layout import lines, plural, remedy, singleton_command, with_details
+from ..inspection.snapshots import LockSnapshot, lock_snapshot
 from ..locking.keys import is_wildcard, lock_name_of
 from ..manual_lock import Lock, lock
-from ..views import LockSnapshot, lock_snapshot
 from ..worker.startup_warnings import tasks_that_lock
-from .layout import lines, plural, remedy, singleton_command, with_details
 from .lookup import key_or_wildcard, matching_names, only_lock_name
-from .output import describe_ownership, echo_guess, is_in_queue, short
+from .output import echo_guess
 from .parsing import (
     other_spellings,
     parse_args,

@@ -21,9 +21,9 @@ from django.views.decorators.http import require_safe
 
 from ..app.commands import APP_NAME
 from ..apps import import_tasks
-from ..cli.output import short
 from ..errors import ConfigurationError, StoreError
 from ..escaping import escape, shorten
+from ..inspection.descriptions import short
 from ..options.names import add_namespace
 from .models import Lock
 

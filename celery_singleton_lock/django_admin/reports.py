@@ -1,4 +1,4 @@
-"""Finds out what the admin's pages show, with the code of ``celery singleton``.
+"""Finds out what the admin's pages show, with the code in :mod:`..inspection`.
 
 All texts here are plain text. The templates escape them.
 """
@@ -10,15 +10,14 @@ from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, NamedTuple, TypeVar
 
-import click
 from celery.exceptions import CeleryCommandException
 from django.db import connections
 
 from ..app.locks import AppLocks
-from ..cli.common import IS_BROKER_DOWN, call_with_timeout, fetch_arguments
-from ..cli.layout import EscapedLines, lines, plural
-from ..cli.liveness import RENEWS, RUNS, RunStates, is_alive
-from ..cli.output import (
+from ..errors import ConfigurationError
+from ..escaping import escape, shorten, strip_quotes
+from ..inspection import Locks
+from ..inspection.descriptions import (
     describe_overrides,
     describe_pause,
     describe_rate,
@@ -28,8 +27,10 @@ from ..cli.output import (
     is_in_queue,
     seats_taken,
 )
-from ..cli.parsing import task_ids
-from ..cli.rows import (
+from ..inspection.layout import EscapedLines, lines, plural
+from ..inspection.liveness import RENEWS, RUNS, RunStates, is_alive
+from ..inspection.remote import IS_BROKER_DOWN, call_with_timeout, fetch_arguments
+from ..inspection.rows import (
     all_locks,
     oldest_first,
     rate_cells,
@@ -39,16 +40,14 @@ from ..cli.rows import (
     steps_cell,
     troubled_first,
 )
-from ..cli.waiters import describe_waiters, list_waiters
-from ..cli.waits import describe_last
-from ..cli.why.search import Search
-from ..cli.why.wanted import WantedRun
-from ..errors import ConfigurationError
-from ..escaping import escape, shorten, strip_quotes
-from ..inspection import Locks
+from ..inspection.snapshots import LockSnapshot, lock_snapshot
+from ..inspection.waiters import describe_waiters, list_waiters
+from ..inspection.waits import describe_last
+from ..inspection.why.search import Search
+from ..inspection.why.task_ids import task_ids
+from ..inspection.why.wanted import WantedRun
 from ..locking.keys import is_wildcard, lock_told_by
 from ..options.names import add_namespace
-from ..views import LockSnapshot, lock_snapshot
 from ..worker.brokers.access import has_broker, is_broker_spared, spare_broker
 from ..worker.remote_command import why_no_remote_control
 from ..worker.startup_warnings import tasks_that_lock
@@ -170,7 +169,7 @@ class Reports:
     def task(self, typed: str) -> Entry:
         """What ``why`` says about a task id."""
         ids = [typed]
-        with suppress(click.UsageError):  # an id can look like several
+        with suppress(ValueError):  # an id can look like several
             ids = task_ids(typed)
         run = WantedRun(self._app, ids, self._seconds)
 

@@ -9,7 +9,7 @@ import pytest
 
 from both_stores import store_by_real_clock as store
 from celery_singleton_lock import locks, prometheus
-from celery_singleton_lock.cli.output import short
+from celery_singleton_lock.inspection.descriptions import short
 from cli_of_one_app import THERE, app, singleton_says
 from limited_tasks import runs
 

@@ -6,7 +6,7 @@ import pytest
 from celery import states
 
 from both_stores import store_by_real_clock as store
-from celery_singleton_lock.cli.queues import Message, Queues
+from celery_singleton_lock.inspection.queues import Message, Queues
 from celery_singleton_lock.locking.stores.base import Claimant
 from cli_of_one_app import THERE, app, singleton_says, take
 

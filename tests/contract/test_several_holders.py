@@ -10,7 +10,7 @@ from celery import states
 
 from both_stores import store_by_real_clock as store
 from celery_singleton_lock import DuplicateTaskError, Holder, SingletonTask, locks
-from celery_singleton_lock.cli import liveness as alive
+from celery_singleton_lock.inspection import liveness as alive
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from cli_of_one_app import HERE, THERE, app, singleton_says, take
 

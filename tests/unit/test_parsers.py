@@ -111,7 +111,7 @@ OF_TEXTS = {
     "key": (lambda text: keys.lock_told_by(f"{{1}}:1:{text}", ""), PASTED),
     "topic": (topics_overlap, ["#.", "*.", "a.", "."]),
     "typed duration": (parsing.duration, TIMES),
-    "task id": (parsing.task_ids, PASTED),
+    "task id": (parsing.parse_task_ids, PASTED),
     "name": (partial(parsing.names_like, known=["shop.buy"]), PASTED),
     "lock": (lambda text: lookup.match_locks(text, [LockStatus(KEY, None, 0)], ""), PASTED),
     "--args": (lambda text: [*parsing.other_spellings(parsing.parse_args(text))], CODE),

@@ -9,7 +9,7 @@ from contextlib import closing
 import psutil
 import pytest
 
-from celery_singleton_lock import discarding
+from celery_singleton_lock.inspection import discarding
 from celery_singleton_lock.worker.brokers.redis_restore import POLL_INTERVAL
 from deck_tasks import by_callable, early, order, with_callable_limit
 from long_lines import runs_other_tasks, starts

@@ -17,7 +17,7 @@ from asking import command
 from broker_tasks import tasks_of
 from celery_singleton_lock import ConfigurationError, StoreError, locks, prometheus
 from celery_singleton_lock.cli import discarding
-from celery_singleton_lock.discarding import Discard
+from celery_singleton_lock.inspection.discarding import Discard
 from celery_singleton_lock.worker.brokers import access, base
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from fault_proxy import FaultProxy

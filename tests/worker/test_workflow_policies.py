@@ -6,7 +6,7 @@ import pytest
 from celery import group
 
 from asking import command
-from celery_singleton_lock.cli.output import short
+from celery_singleton_lock.inspection.descriptions import short
 from flows import (
     FLOWS,
     holders,

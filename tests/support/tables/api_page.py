@@ -49,7 +49,7 @@ SECTIONS = {
     "Inspecting and managing locks": (
         "With these, a program can do what the [command line](command-line.md) does.",
         {
-            "inspection": "locks Locks",
+            "inspection/__init__": "locks Locks",
             "locking/stores/data": "LockStatus Seat Waiter",
             "locking/stores/limits": "Limits RateUse Override",
             "locking/stores/terms": "Rate",

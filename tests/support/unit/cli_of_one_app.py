@@ -15,7 +15,7 @@ from absent_store import AbsentStore
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.cli import singleton
-from celery_singleton_lock.cli.why import search
+from celery_singleton_lock.inspection.why import search
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.memory import hand_over, lines
 from celery_singleton_lock.worker.diagnostics import describe_setup

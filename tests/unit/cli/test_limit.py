@@ -12,7 +12,7 @@ from celery import states
 
 from celery_singleton_lock import DuplicateTaskError, SingletonTask, locks
 from celery_singleton_lock.cli import discarding
-from celery_singleton_lock.discarding import Discard
+from celery_singleton_lock.inspection.discarding import Discard
 from celery_singleton_lock.locking.stores.base import Parked, ParkedRun
 from celery_singleton_lock.locking.stores.limits import rate_limit
 from celery_singleton_lock.locking.stores.terms import Rate

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from celery_singleton_lock import Holder
-from celery_singleton_lock.cli import liveness
+from celery_singleton_lock.inspection import liveness
 
 pytestmark = pytest.mark.lengthy
 

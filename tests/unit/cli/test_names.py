@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_singleton_lock import SingletonTask, lock, locks
-from celery_singleton_lock.cli.output import short
+from celery_singleton_lock.inspection.descriptions import short
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from cli_of_one_app import HERE
 

@@ -7,8 +7,7 @@ import json
 import pytest
 
 from celery_singleton_lock import SingletonTask
-from celery_singleton_lock.cli.lookup import MOST_NAMED
-from celery_singleton_lock.cli.output import short
+from celery_singleton_lock.inspection.descriptions import MOST_NAMED, short
 from celery_singleton_lock.testing import held, let_time_pass
 
 

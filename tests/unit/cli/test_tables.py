@@ -106,7 +106,7 @@ def test_list_shows_the_age_at_80_columns_and_names_what_it_hides(
         if is_long:
             store.pause(key, "ann@ops", 7, 60.0)
     seconds = 365 * 86400 + 23 * 3600 if is_long else 5
-    monkeypatch.setattr("celery_singleton_lock.cli.rows.age", lambda _: seconds)
+    monkeypatch.setattr("celery_singleton_lock.inspection.rows.age", lambda _: seconds)
     app.control.say["active"] = {WORKER: [{"id": ID, "args": repr([NAME]), "kwargs": "{}"}]}
     whole = table_of(singleton_says(*words)[1])
     terminal(80)

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.cli.lookup import MOST_NAMED
+from celery_singleton_lock.inspection.descriptions import MOST_NAMED
 from celery_singleton_lock.locking.stores.base import Claim
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from cli_of_one_app import HERE

@@ -9,8 +9,8 @@ import pytest
 from celery import states
 
 from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock, locks
-from celery_singleton_lock.cli import liveness
-from celery_singleton_lock.cli.lookup import MOST_NAMED
+from celery_singleton_lock.inspection import liveness
+from celery_singleton_lock.inspection.descriptions import MOST_NAMED
 from celery_singleton_lock.locking.stores.base import (
     Claimant,
     LockRequest,

@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from celery_singleton_lock import Holder
-from celery_singleton_lock.cli.output import describe_rate
-from celery_singleton_lock.cli.waits import expected_wait
+from celery_singleton_lock.inspection.descriptions import describe_rate
+from celery_singleton_lock.inspection.snapshots import LockSnapshot
+from celery_singleton_lock.inspection.waits import expected_wait
 from celery_singleton_lock.locking.stores.base import Seat
 from celery_singleton_lock.locking.stores.limits import Limits, Override, RateUse
 from celery_singleton_lock.locking.stores.terms import Rate
-from celery_singleton_lock.views import LockSnapshot
 
 FULL = RateUse(Rate(100, 60.0), 100, 2.6)
 

@@ -11,8 +11,8 @@ from celery.concurrency import prefork, solo
 
 from celery_singleton_lock import SingletonTask, Step, locks
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.cli import workflows
-from celery_singleton_lock.cli.queues import Queues
+from celery_singleton_lock.inspection import workflows
+from celery_singleton_lock.inspection.queues import Queues
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.workflows import (

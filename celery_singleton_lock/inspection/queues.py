@@ -20,7 +20,7 @@ from ..worker.brokers.access import known_queues
 from ..worker.brokers.base import BYTES_AT_ONCE
 from ..worker.brokers.redis_restore import RETURNS_AFTER, waiting_set_key
 from ..worker.remote_command import may_use_broker
-from .common import connected
+from .remote import connected
 
 #: How many messages one command reads from Redis, so that other clients have their turn in between.
 READ_AT_ONCE = 500

@@ -2,87 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
-import click
-
-from ..app.task_pauses import TaskPause, is_of_task
-from ..escaping import shorten
-from ..locking.keys import is_wildcard, lock_name_of
-from ..locking.stores.base import Waiter
-from ..views import LockSnapshot
-from ..worker.remote_command import COMMAND
-from .common import ask_workers
-from .layout import lines, plural, remedy, singleton_command, suggest, with_details
-from .liveness import RunStates, is_alive
-from .lookup import MOST_NAMED
-from .output import (
-    as_data,
-    describe_overrides,
+from ...app.task_pauses import is_of_task
+from ...escaping import shorten
+from ...locking.keys import lock_name_of
+from ...locking.stores.base import Waiter
+from ...worker.remote_command import COMMAND
+from ..descriptions import (
+    MOST_NAMED,
     describe_rate,
     describe_steps,
-    describe_task,
     describe_tenure,
-    describe_waiting_count,
-    echo,
-    echo_json,
     seats_taken,
     short,
-    task_pause_as_data,
 )
-from .waits import describe_last
-
-
-def print_locks(
-    ctx: click.Context,
-    found: Sequence[LockSnapshot],
-    paused: TaskPause | None,
-    is_json: bool,
-    seconds: float,
-) -> None:
-    """Print who has each lock and how many runs wait. Workers have ``seconds`` to answer.
-
-    ``paused`` is the pause of their whole task, which is printed once. So are its overrides, for
-    which ``found`` may have a lock with the digest ``*``.
-    """
-    if is_json:
-        pause = task_pause_as_data(paused) if paused else None
-        echo_json(
-            ctx,
-            {
-                "state": "locks",
-                "locks": [as_data(status) for status in found],
-                "paused_task": pause,
-            },
-        )
-        return
-    if paused:
-        resume = _how_to_resume(shorten(paused.lock_name)) if paused.is_complete else ""
-        echo(ctx, lines(describe_task(paused), resume))
-        found = [
-            status._replace(pause=None) if is_of_task(status.pause) else status for status in found
-        ]
-    tasks = [status for status in found if is_wildcard(status.key)]
-    found = [status for status in found if not is_wildcard(status.key)]
-    found.sort(key=lambda status: (-status.waiting, not status.holder))
-    run_states = RunStates.of_all_holders(ctx.obj.app, found, seconds)
-    for status in found[:MOST_NAMED]:
-        text = describe_holders(status, run_states) or (
-            "Nobody holds it" if paused else "The lock is free"
-        )
-        details = (
-            text,
-            describe_waiting_count(status.waiting),
-            describe_last(status),
-            how_to_unblock(status, run_states),
-        )
-        echo(ctx, with_details(short(status.key), *details))
-    echo(ctx, *describe_overrides([*tasks, *found[:MOST_NAMED]]))
-    if len(found) > MOST_NAMED:
-        name = lock_name_of(found[0].key)
-        more = plural(len(found) - MOST_NAMED, "more lock")
-        echo(ctx, remedy(f"To see {more}", singleton_command("list", "--task", shorten(name))))
+from ..layout import lines, plural, suggest, with_details
+from ..liveness import RunStates, is_alive
+from ..remote import ask_workers
+from ..snapshots import LockSnapshot
 
 
 def describe_holders(status: LockSnapshot, run_states: RunStates | None = None) -> str:
@@ -119,7 +57,7 @@ def how_to_unblock(status: LockSnapshot, run_states: RunStates | None = None) ->
     if status.pause:
         is_whole_task = is_of_task(status.pause)
         name = shorten(lock_name_of(status.key))
-        parts.append(_how_to_resume(name if is_whole_task else lock))
+        parts.append(how_to_resume(name if is_whole_task else lock))
     dead = (e for e in status.per_holder() if run_states and is_alive(run_states.of(e)) is False)
     if holder := next((e.holder for e in dead if e.holder and e.holder.task_id), None):
         purpose = "If you are sure that the holder has stopped"
@@ -127,7 +65,8 @@ def how_to_unblock(status: LockSnapshot, run_states: RunStates | None = None) ->
     return lines(*parts)
 
 
-def _how_to_resume(name: str) -> str:
+def how_to_resume(name: str) -> str:
+    """The command that ends the pause of this lock or task."""
     return suggest("To end the pause early", "resume", name)
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from ...errors import Holder
 from ...worker.remote_command import COMMAND, why_no_remote_control
-from ..common import ask_workers
+from ..remote import ask_workers
 
 
 class WantedRun:

@@ -16,23 +16,24 @@ from typing import Any, NamedTuple
 from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 
-from .app.hooks import app_hooks
-from .app.locks import AppLocks
-from .app.task_pauses import TaskPauses
-from .callers.outcomes import DISCARDED, fail_after_discarded
-from .errors import ConfigurationError, StoreError
-from .escaping import escape, get_logger
-from .internals import request_context
-from .locking.keys import covers, lock_name_of
-from .locking.stores.base import ON_DECK_FOR, Place
-from .messages.headers import read_reserved_keys
-from .worker.backlog import open_broker
-from .worker.backlog.survey import count_backlogs
-from .worker.brokers.access import default_queues
-from .worker.brokers.base import MOVED_AT_ONCE, Backlog, Broker, Call
-from .worker.remote_command import COMMAND, broadcast, may_use_broker, why_no_remote_control
+from ..app.hooks import app_hooks
+from ..app.locks import AppLocks
+from ..app.task_pauses import TaskPauses
+from ..callers.outcomes import DISCARDED, fail_after_discarded
+from ..errors import ConfigurationError, StoreError
+from ..escaping import escape, get_logger
+from ..internals import request_context
+from ..locking.keys import covers, lock_name_of
+from ..locking.stores.base import ON_DECK_FOR, Place
+from ..messages.headers import read_reserved_keys
+from ..worker.backlog import open_broker
+from ..worker.backlog.survey import count_backlogs
+from ..worker.brokers.access import default_queues
+from ..worker.brokers.base import MOVED_AT_ONCE, Backlog, Broker, Call
+from ..worker.remote_command import COMMAND, broadcast, may_use_broker, why_no_remote_control
 
-logger = get_logger(__name__)
+# Not __name__, because users' logging settings may have this name from an earlier release.
+logger = get_logger("celery_singleton_lock.discarding")
 
 #: How often backlogs and workers are emptied at most. A call that is on its way from one to the
 #: other is found the next time, but a steady stream of new calls must not keep this from ending.

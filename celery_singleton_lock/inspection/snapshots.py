@@ -6,15 +6,15 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import NamedTuple
 
-from .app.task_pauses import TaskPause, find_task_pauses, is_lock
-from .errors import Holder
-from .inspection import Locks
-from .locking.keys import is_wildcard, lock_name_of, wildcard_key
-from .locking.stores.base import LockStatus, Seat
-from .locking.stores.limits import Limits, Override, RateUse, limit_in_force
-from .locking.stores.terms import PLAIN
-from .locking.stores.workflows import WorkflowStatus
-from .options.lock_options import LockOptions
+from ..app.task_pauses import TaskPause, find_task_pauses, is_lock
+from ..errors import Holder
+from ..locking.keys import is_wildcard, lock_name_of, wildcard_key
+from ..locking.stores.base import LockStatus, Seat
+from ..locking.stores.limits import Limits, Override, RateUse, limit_in_force
+from ..locking.stores.terms import PLAIN
+from ..locking.stores.workflows import WorkflowStatus
+from ..options.lock_options import LockOptions
+from . import Locks
 
 
 class LockSnapshot(NamedTuple):

@@ -1,4 +1,8 @@
-"""Inspect and manage the locks of an app, across all workers."""
+"""Inspect and manage the locks of an app, across all workers.
+
+This module has :func:`locks`, the API for programs. The other modules of this folder are private.
+They find locks and runs and describe them, for the command line, the Django admin and the metrics.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +18,19 @@ from typing import Any, cast
 
 from celery import Task
 
-from .app.locks import AppLocks
-from .app.overrides import Overrides, check_can_override, check_lifts_no_rate
-from .app.task_pauses import MARKER, TaskPauses, find_task_pauses, is_lock
-from .errors import ConfigurationError, Holder
-from .escaping import escape, get_logger, short_repr, shorten, strip_quotes
-from .hints import CeleryApp
-from .locking.keys import is_wildcard, lock_name_of, wildcard_key
-from .locking.stores.base import LockStatus, Seat, Waiter
-from .locking.stores.limits import Limits, Override
-from .locking.stores.terms import Rate
-from .locking.stores.workflows import KeepsWorkflows, WorkflowStatus
-from .options.limits import parse_limit, parse_rates
-from .options.lock_options import parse_seconds
+from ..app.locks import AppLocks
+from ..app.overrides import Overrides, check_can_override, check_lifts_no_rate
+from ..app.task_pauses import MARKER, TaskPauses, find_task_pauses, is_lock
+from ..errors import ConfigurationError, Holder
+from ..escaping import escape, get_logger, short_repr, shorten, strip_quotes
+from ..hints import CeleryApp
+from ..locking.keys import is_wildcard, lock_name_of, wildcard_key
+from ..locking.stores.base import LockStatus, Seat, Waiter
+from ..locking.stores.limits import Limits, Override
+from ..locking.stores.terms import Rate
+from ..locking.stores.workflows import KeepsWorkflows, WorkflowStatus
+from ..options.limits import parse_limit, parse_rates
+from ..options.lock_options import parse_seconds
 
 logger = get_logger(__name__)
 
@@ -87,7 +91,7 @@ class Locks:
         return _with_more(status, self._in_backlogs(key)[key])
 
     def _in_backlogs(self, key: str = "") -> Counter[str]:
-        from .worker.backlog.survey import waiting_in_backlogs  # most callers never need it
+        from ..worker.backlog.survey import waiting_in_backlogs
 
         return waiting_in_backlogs(self._app, key=key)
 
@@ -289,9 +293,9 @@ class Locks:
             StoreError: The lock store or the result backend is unreachable.
             kombu.exceptions.OperationalError: The broker is down.
         """
+        from ..worker.brokers.access import has_broker, impatient_connection
+        from ..worker.remote_command import may_use_broker
         from .discarding import Discard, describe_unreachable, refuse_if_shared
-        from .worker.brokers.access import has_broker, impatient_connection
-        from .worker.remote_command import may_use_broker
 
         typed = key
         key = self._key_or_wildcard(key, "discarded")

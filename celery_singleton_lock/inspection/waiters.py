@@ -8,11 +8,11 @@ from typing import Any
 
 from celery.exceptions import CeleryCommandException
 
-from ..inspection import Locks
 from ..locking.stores.base import Waiter, new_waiter
 from ..worker.remote_command import COMMAND
-from .common import ask_workers
-from .output import age, span
+from . import Locks
+from .descriptions import age, span
+from .remote import ask_workers
 
 
 def list_waiters(app: Any, key: str, seconds: float) -> list[Waiter]:

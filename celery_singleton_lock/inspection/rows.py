@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ..app.task_pauses import TaskPause, is_of_task
-from ..inspection import Locks
 from ..locking.keys import is_wildcard, wildcard_key
-from ..views import LockSnapshot, survey, with_limits, with_seats
+from . import Locks
+from .descriptions import age, amount, precise_span, short, span
 from .liveness import DEAD, GONE, SILENT, RunStates
-from .output import age, amount, precise_span, short, span
+from .snapshots import LockSnapshot, survey, with_limits, with_seats
 from .workflows import FETCHED
 
 #: What became of the holder's run → the state in the table, and the colour of a row that needs

@@ -1,31 +1,38 @@
-"""``why``: where a run is, and what it waits for.
-
-This module is the command. ``search`` looks for the run that ``wanted`` describes, ``in_line``
-finds its position if it waits, and ``answers`` puts what they found into sentences.
-"""
+"""``why``: where a run is, and what it waits for."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Any
 
 import click
 
-from ...app.task_pauses import TaskPause
-from ...escaping import shorten, strip_quotes
-from ...inspection import Locks
-from ...locking.keys import lock_name_of
-from ...views import LockSnapshot, survey, with_limits, with_seats
-from ..common import EXIT_FAILURE, Subcommand, as_json, timeout
-from ..layout import lines, with_details
-from ..liveness import BY_RENEWALS
-from ..lookup import describe_several, find_lock_name, match_locks, matching_names
-from ..obstacles import print_locks
-from ..output import echo, echo_guess, echo_json
-from ..parsing import task_ids
-from .answers import Answer
-from .search import Search
-from .wanted import WantedRun
+from ..app.task_pauses import TaskPause, is_of_task
+from ..escaping import shorten, strip_quotes
+from ..inspection import Locks
+from ..inspection.descriptions import (
+    MOST_NAMED,
+    as_data,
+    describe_overrides,
+    describe_task,
+    describe_waiting_count,
+    short,
+    task_pause_as_data,
+)
+from ..inspection.layout import lines, plural, remedy, singleton_command, with_details
+from ..inspection.liveness import BY_RENEWALS, RunStates
+from ..inspection.snapshots import LockSnapshot, survey, with_limits, with_seats
+from ..inspection.waits import describe_last
+from ..inspection.why.answers import Answer
+from ..inspection.why.obstacles import describe_holders, how_to_resume, how_to_unblock
+from ..inspection.why.search import Search
+from ..inspection.why.wanted import WantedRun
+from ..locking.keys import is_wildcard, lock_name_of
+from .common import EXIT_FAILURE, Subcommand, as_json, timeout
+from .lookup import describe_several, find_lock_name, match_locks, matching_names
+from .output import echo, echo_guess, echo_json
+from .parsing import parse_task_ids
 
 
 @click.command(
@@ -57,9 +64,9 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
         raise click.UsageError("Pass a task id or a task name")
     locks, paused, meant = _locks_named(app, task_id)
     if locks or paused:
-        print_locks(ctx, locks, paused, is_json, timeout)
+        _print_locks(ctx, locks, paused, is_json, timeout)
         return
-    run = WantedRun(app, task_ids(task_id), timeout)
+    run = WantedRun(app, parse_task_ids(task_id), timeout)
     search = Search(app, run)
     answer = search.answer() or search.answer_to_prefix()
     is_known = answer is not None
@@ -68,7 +75,7 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
         locks, paused, meant = _locks_named(app, task_id, any_part=True)
         if locks or paused:
             echo_guess(ctx, typed, ", ".join(meant))
-            print_locks(ctx, locks, paused, is_json, timeout)
+            _print_locks(ctx, locks, paused, is_json, timeout)
             return
     if not is_known and meant:
         text = with_details(
@@ -124,3 +131,54 @@ def _locks_named(
         named = match_locks(text, found, locks.key_prefix)
     whole = [tasks[name]] if name in tasks else []
     return [*whole, *with_limits(locks, with_seats(locks, named))], paused, meant
+
+
+def _print_locks(
+    ctx: click.Context,
+    found: Sequence[LockSnapshot],
+    paused: TaskPause | None,
+    is_json: bool,
+    seconds: float,
+) -> None:
+    """Print who has each lock and how many runs wait. Workers have ``seconds`` to answer.
+
+    ``paused`` is the pause of their whole task, which is printed once. So are its overrides, for
+    which ``found`` may have a lock with the digest ``*``.
+    """
+    if is_json:
+        pause = task_pause_as_data(paused) if paused else None
+        echo_json(
+            ctx,
+            {
+                "state": "locks",
+                "locks": [as_data(status) for status in found],
+                "paused_task": pause,
+            },
+        )
+        return
+    if paused:
+        resume = how_to_resume(shorten(paused.lock_name)) if paused.is_complete else ""
+        echo(ctx, lines(describe_task(paused), resume))
+        found = [
+            status._replace(pause=None) if is_of_task(status.pause) else status for status in found
+        ]
+    tasks = [status for status in found if is_wildcard(status.key)]
+    found = [status for status in found if not is_wildcard(status.key)]
+    found.sort(key=lambda status: (-status.waiting, not status.holder))
+    run_states = RunStates.of_all_holders(ctx.obj.app, found, seconds)
+    for status in found[:MOST_NAMED]:
+        text = describe_holders(status, run_states) or (
+            "Nobody holds it" if paused else "The lock is free"
+        )
+        details = (
+            text,
+            describe_waiting_count(status.waiting),
+            describe_last(status),
+            how_to_unblock(status, run_states),
+        )
+        echo(ctx, with_details(short(status.key), *details))
+    echo(ctx, *describe_overrides([*tasks, *found[:MOST_NAMED]]))
+    if len(found) > MOST_NAMED:
+        name = lock_name_of(found[0].key)
+        more = plural(len(found) - MOST_NAMED, "more lock")
+        echo(ctx, remedy(f"To see {more}", singleton_command("list", "--task", shorten(name))))

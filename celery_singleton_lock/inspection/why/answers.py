@@ -15,11 +15,8 @@ from ...locking.keys import lock_of_call
 from ...locking.stores.base import Waiter
 from ...locking.stores.workflows import Step
 from ...options.policies import POLICIES
-from ...views import LockSnapshot
-from ..layout import lines, plural, remedy, suggest, with_details
-from ..liveness import GONE, SILENT, UNKNOWN
-from ..lookup import MOST_NAMED
-from ..output import (
+from ..descriptions import (
+    MOST_NAMED,
     age,
     as_data,
     describe_holder,
@@ -29,7 +26,10 @@ from ..output import (
     short,
     span,
 )
+from ..layout import lines, plural, remedy, suggest, with_details
+from ..liveness import GONE, SILENT, UNKNOWN
 from ..queues import Message
+from ..snapshots import LockSnapshot
 from ..waits import expected_wait
 
 #: What is said of a worker that does not confirm that it has parked a run.

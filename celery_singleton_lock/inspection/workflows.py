@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from ..inspection import Locks
 from ..locking.stores.workflows import Step
 from ..messages.broker import has_quorum_queues
-from ..views import LockSnapshot, with_limits
 from ..worker.backlog.survey import waiting_in_backlogs
 from ..worker.brokers.access import default_queues
 from ..worker.remote_command import COMMAND, why_no_remote_control
-from .common import ask_workers
+from . import Locks
 from .layout import lines
 from .queues import Queues
+from .remote import ask_workers
+from .snapshots import LockSnapshot, with_limits
 
 WAITS = "waits"  # a queued step was found
 FETCHED = "fetched"  # a worker has one, and does not say so

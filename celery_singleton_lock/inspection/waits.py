@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from ..locking.stores.limits import RateUse
 from ..locking.stores.terms import UNLIMITED
-from ..views import LockSnapshot
-from .output import age, precise_span
+from .descriptions import age, precise_span
+from .snapshots import LockSnapshot
 
 
 class Wait(NamedTuple):

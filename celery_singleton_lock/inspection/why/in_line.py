@@ -13,18 +13,18 @@ from typing import Any
 from celery.exceptions import CeleryCommandException
 
 from ...app.task_pauses import TaskPauses
-from ...inspection import Locks
 from ...locking.keys import lock_name_of
 from ...locking.stores.base import Waiter, new_waiter
 from ...locking.stores.terms import HEAD_START
-from ...views import LockSnapshot, lock_snapshot, with_limits
 from ...worker.backlog.survey import waiting_in_backlogs
+from .. import Locks
+from ..descriptions import as_data, short
 from ..layout import lines, with_details
 from ..liveness import GONE, SILENT, UNKNOWN, RunStates
-from ..obstacles import describe_deadlock, describe_holders, how_to_unblock, why_no_seat
-from ..output import as_data, short
+from ..snapshots import LockSnapshot, lock_snapshot, with_limits
 from ..workflows import workflows_with_step
 from .answers import DOUBTS, Answer, place_in_line, with_outlook
+from .obstacles import describe_deadlock, describe_holders, how_to_unblock, why_no_seat
 from .wanted import WantedRun
 
 #: Locks whose lines are read at once.

@@ -10,22 +10,21 @@ from celery import states
 from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 from celery.exceptions import CeleryCommandException
+from celery.platforms import EX_UNAVAILABLE
 
 from ...errors import Holder, KeyDerivationError
-from ...inspection import Locks
+from ...escaping import escape
 from ...locking.keys import is_success_key
 from ...options.policies import POLICIES
-from ...views import LockSnapshot, all_snapshots, lock_snapshot, with_limits
 from ...worker.backlog.survey import waiting_in_backlogs
 from ...worker.startup_warnings import tasks_that_lock
+from .. import Locks
 from ..calls import call_entries
-from ..common import UNAVAILABLE, command_error
+from ..descriptions import MOST_NAMED, age, as_data, short
 from ..layout import lines, remedy, singleton_command, with_details
 from ..liveness import DEAD, SILENT, RunStates, is_alive
-from ..lookup import MOST_NAMED
-from ..obstacles import describe_deadlock, describe_holders, how_to_unblock
-from ..output import age, as_data, short
 from ..queues import Message, Queues
+from ..snapshots import LockSnapshot, all_snapshots, lock_snapshot, with_limits
 from ..workflows import workflows_with_step
 from .answers import (
     Answer,
@@ -45,6 +44,7 @@ from .answers import (
     with_outlook,
 )
 from .in_line import LineSearch
+from .obstacles import describe_deadlock, describe_holders, how_to_unblock
 from .wanted import WantedRun
 
 #: Seconds until a second look. During the first, the run may have been on its way from one place to
@@ -137,7 +137,8 @@ class Search:
         matches = self._ids_like(prefix) if is_prefix else []
         if len(matches) > 1:
             listed = ", ".join(matches[:MOST_NAMED])
-            raise command_error(f"{prefix} matches {len(matches)} task ids: {listed}")
+            message = f"{prefix} matches {len(matches)} task ids: {listed}"
+            raise CeleryCommandException(escape(message), exit_code=1)
         if not matches:
             return None
         self._run.ids = matches
@@ -258,7 +259,7 @@ class Search:
             value = result.result
         except Exception as error:
             message = f"Could not read from the result backend: {error}"
-            raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error
+            raise CeleryCommandException(message, exit_code=EX_UNAVAILABLE) from error
         if state not in (states.PENDING, states.RECEIVED):
             self._unfinished = task_id, state, value
         return ended(state, value) if state in states.READY_STATES else None

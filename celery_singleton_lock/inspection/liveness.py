@@ -10,16 +10,16 @@ from typing import Any
 from celery.exceptions import CeleryCommandException
 
 from ..errors import Holder
-from ..inspection import Locks
 from ..locking.keys import lock_name_of, name_and_digest
 from ..locking.stores.workflows import WorkflowStatus
 from ..options.parsing import named_lock_options
-from ..views import LockSnapshot
 from ..worker.remote_command import why_no_remote_control
 from ..worker.startup_warnings import tasks_that_lock
-from .common import ask_workers
+from . import Locks
+from .descriptions import as_data, describe_steps, span
 from .layout import lines
-from .output import as_data, describe_steps, span
+from .remote import ask_workers
+from .snapshots import LockSnapshot
 from .workflows import WAITS, find_queued_steps
 
 # What may be known of a run.

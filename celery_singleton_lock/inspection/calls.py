@@ -13,9 +13,9 @@ from ..app.locks import AppLocks
 from ..locking.keys import is_success_key, lock_name_of, lock_of_call
 from ..locking.stores.calls import KnowsCalls
 from ..options.names import DEDUPLICATING_SCOPES
-from ..views import LockSnapshot
 from ..worker.startup_warnings import tasks_that_lock
-from .output import age
+from .descriptions import age
+from .snapshots import LockSnapshot
 
 #: How many entries are held in memory at a time.
 _READ_AT_ONCE = 1000
