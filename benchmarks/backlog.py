@@ -18,7 +18,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
+from support.started.rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
 
 from . import ours
 from .effort import in_turn, log

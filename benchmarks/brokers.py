@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import redis
 
 from fleet import Fleet
-from rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
 from redis_server import RedisServer
+from support.started.rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
 
 from .contenders import waiters
 from .effort import Effort, log

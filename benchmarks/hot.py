@@ -19,8 +19,8 @@ from uuid import uuid4
 import redis
 
 from fleet import Fleet
-from rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
 from redis_server import RedisServer
+from support.started.rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
 
 from .contenders import NAMES, hot
 from .effort import Effort, in_turn, log

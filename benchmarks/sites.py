@@ -19,8 +19,8 @@ from uuid import uuid4
 
 import amqp
 
-from rabbitmq_server import RabbitmqServer
 from redis_server import END_WITH_PARENT, RedisServer
+from support.started.rabbitmq_server import RabbitmqServer
 
 from . import ours
 from .clocks import cpu_seconds

@@ -20,16 +20,21 @@ from pytest_celery import (
 )
 from redis import Connection
 
-import released
-from local_nodes import WORKERS, LocalRedis, LocalWorker, LocalWorkerNode, close_app
-from no_cloud import without_cloud
 from ports import ReservedPort
 from redis_program import RedisServerNotFound, server_binary
 from redis_server import RedisServer
-from servers import sqs_or_skip
-from sqs_server import SqsServer
+from support.no_cloud import without_cloud
+from support.releases import released
+from support.servers import sqs_or_skip
+from support.started.sqs_server import SqsServer
+from support.worker.local_nodes import WORKERS, LocalRedis, LocalWorker, LocalWorkerNode, close_app
 
-pytest_plugins = ["garbage_collection", "leaks", "run_summary", "tier_selection"]
+pytest_plugins = [
+    "support.garbage_collection",
+    "support.leaks",
+    "support.run_summary",
+    "support.tier_selection",
+]
 
 #: What there is more of in the long forms: how much as a rule, and how much there.
 COUNTS = {

@@ -18,22 +18,22 @@ import trustme
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
-from box_office import box_office  # noqa: F401
 from celery_singleton_lock.locking.keys import probe_key
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import LockStore
 from celery_singleton_lock.locking.stores.client import connections, endpoint
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from fake_clock import FakeClock
-from fault_proxy import FaultProxy
-from fleets import ClusterFleet, SentinelFleet
-from patience import have_the_line_live_long
 from redis_server import RedisServer
-from servers import LEAST_PRIVILEGES, hidden_shards, socket_path
-from stopped_stores import new_stopped_store  # noqa: F401
-from stopped_time import StoppedTime
+from support.contract.box_office import box_office  # noqa: F401
+from support.contract.stopped_stores import new_stopped_store  # noqa: F401
+from support.contract.stopped_time import StoppedTime
+from support.fake_clock import FakeClock
+from support.patience import have_the_line_live_long
+from support.servers import LEAST_PRIVILEGES, hidden_shards, socket_path
+from support.started.fault_proxy import FaultProxy
+from support.started.fleets import ClusterFleet, SentinelFleet
+from support.unit.alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
 
 #: What must be over soon there is the subject.
 ABOUT_LATE_SERVERS = ("test_failovers", "test_topologies")

@@ -9,7 +9,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from redis_server import RedisServer
-from servers import socket_path
+from support.servers import socket_path
 
 ME = Claimant("me", "celery@here", 11)
 PASSWORD = "s3cr3t-pw"

@@ -17,17 +17,17 @@ import anyio
 import pytest
 from celery import Celery
 
-from another_run import another_holds
-from both_stores import store_by_real_clock  # noqa: F401
 from celery_singleton_lock import ConfigurationError, LockHeldError, StoreError, lock, locks
 from celery_singleton_lock.app import hangs, manual_wait
 from celery_singleton_lock.app import locks as app_locks
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.testing import store_away
-from patience import patient
-from servers import socket_path
-from waiting import DEADLINE, wait_until
-from worker_environment import PROGRAMS
+from support.contract.both_stores import store_by_real_clock  # noqa: F401
+from support.patience import patient
+from support.servers import socket_path
+from support.unit.another_run import another_holds
+from support.waiting import DEADLINE, wait_until
+from support.worker_environment import PROGRAMS
 
 pytestmark = pytest.mark.by_version
 

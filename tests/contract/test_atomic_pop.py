@@ -18,8 +18,8 @@ from celery_singleton_lock.compatibility import UNRECORDED
 from celery_singleton_lock.internals import ensure_fetch, finish_fetch
 from celery_singleton_lock.worker.backlog import open_broker
 from celery_singleton_lock.worker.brokers import redis_pop
-from fleets import SentinelFleet
-from waiting import DEADLINE, wait_until
+from support.started.fleets import SentinelFleet
+from support.waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.by_version
 

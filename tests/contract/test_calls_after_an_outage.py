@@ -10,7 +10,7 @@ import pytest
 from celery_singleton_lock import StoreError, locks
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.messages.headers import HEADER
-from scope_fleet import dies, dies_once_it_is_stored
+from support.contract.scope_fleet import dies, dies_once_it_is_stored
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from celery_singleton_lock.locking.keys import sibling_key
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, Generation, LockRequest
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from fake_clock import FakeClock
+from support.fake_clock import FakeClock
 
 pytestmark = pytest.mark.quick
 

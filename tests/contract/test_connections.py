@@ -22,8 +22,8 @@ from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.locking.stores.client import connections, free_list
 from celery_singleton_lock.locking.stores.client import resp as wire
-from fault_proxy import FaultProxy
-from waiting import wait_until
+from support.started.fault_proxy import FaultProxy
+from support.waiting import wait_until
 
 KEY = "singleton:{7}:1:report:42"
 ME = Claimant("me", "celery@here", 11)

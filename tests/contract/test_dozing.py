@@ -8,7 +8,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-import released
 from celery_singleton_lock.locking.keys import wildcard_of
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
@@ -29,11 +28,12 @@ from celery_singleton_lock.locking.stores.scripts.constants import (
     WATCHERS,
 )
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
-from dozing_line import BEAT, FOR_EVER, DozingLine
-from patience import patient
 from redis_server import RedisServer
-from released_store import ReleasedStore
-from stopped_time import StoppedTime
+from support.contract.dozing_line import BEAT, FOR_EVER, DozingLine
+from support.contract.stopped_time import StoppedTime
+from support.patience import patient
+from support.releases import released
+from support.releases.released_store import ReleasedStore
 
 LINE = "singleton:{7}:line:1:report:42"
 #: Seconds: long enough for a doze, but not for a whole one.

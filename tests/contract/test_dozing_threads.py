@@ -21,11 +21,11 @@ from celery_singleton_lock.locking.stores.client import connections
 from celery_singleton_lock.locking.stores.redis import RedisStore
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 from celery_singleton_lock.worker.waiting import reporter
-from fake_clock import FakeClock
-from fault_proxy import FaultProxy
-from patience import change_script_calls
-from waiting import DEADLINE, wait_until
-from wiretap import wiretap
+from support.fake_clock import FakeClock
+from support.patience import change_script_calls
+from support.started.fault_proxy import FaultProxy
+from support.started.wiretap import wiretap
+from support.waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.usefixtures("long_lines")
 

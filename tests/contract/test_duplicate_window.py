@@ -16,7 +16,7 @@ from celery_singleton_lock import DuplicateTaskError, LockHeldError
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.calls import MOST_SUCCESSES
 from celery_singleton_lock.testing import held
-from scope_fleet import dies, dies_once_it_is_stored
+from support.contract.scope_fleet import dies, dies_once_it_is_stored
 
 pytestmark = pytest.mark.quick
 

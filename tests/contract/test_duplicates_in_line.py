@@ -15,7 +15,7 @@ from celery.worker import state as worker_state
 from celery_singleton_lock import StoreError
 from celery_singleton_lock.locking.stores.base import Claimant
 from celery_singleton_lock.testing import held
-from scope_fleet import dies
+from support.contract.scope_fleet import dies
 
 TOTAL, QUEUED = "one_in_total", "one_queued_one_running"
 

@@ -14,8 +14,8 @@ from redis.exceptions import NoPermissionError
 
 from celery_singleton_lock.worker.brokers import redis_restore as early_restore
 from celery_singleton_lock.worker.brokers.redis_restore import EarlyRestore
-from lapsing import let_entries_lapse
-from waiting import DEADLINE, wait_until
+from support.lapsing import let_entries_lapse
+from support.waiting import DEADLINE, wait_until
 
 QUEUE = "celery"
 

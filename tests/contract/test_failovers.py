@@ -17,16 +17,16 @@ from statistics import median
 
 import pytest
 
-import lock_users
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.client import connections
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
-from fleets import ClusterFleet, SentinelFleet
-from lock_users import Use
-from patience import patient
 from redis_server import END_WITH_PARENT
-from waiting import DEADLINE, wait_until
+from support.contract import lock_users
+from support.contract.lock_users import Use
+from support.patience import patient
+from support.started.fleets import ClusterFleet, SentinelFleet
+from support.waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.nightly(part="failovers")
 

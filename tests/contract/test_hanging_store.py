@@ -17,7 +17,7 @@ from celery_singleton_lock.app.hangs import Hangs
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.app.shared_memory import SharedMemory
 from celery_singleton_lock.locking.keys import bucket_keys, bucket_of
-from waiting import DEADLINE, LOCK_TTL, wait_until
+from support.waiting import DEADLINE, LOCK_TTL, wait_until
 
 
 def wait_for_probes():

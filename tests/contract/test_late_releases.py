@@ -11,15 +11,15 @@ from unittest.mock import patch
 
 import pytest
 
-from box_office import BoxOffice
 from celery_singleton_lock import StoreError
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.redis import RedisStore
-from manual_recipes import RECIPES
-from patience import patient
 from redis_server import RedisServer
-from scope_fleet import dies, dies_once_it_is_stored
-from waiting import LOCK_TTL, wait_until
+from support.contract.box_office import BoxOffice
+from support.contract.scope_fleet import dies, dies_once_it_is_stored
+from support.jobs.manual_recipes import RECIPES
+from support.patience import patient
+from support.waiting import LOCK_TTL, wait_until
 
 
 @pytest.fixture

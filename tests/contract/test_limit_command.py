@@ -7,11 +7,11 @@ import re
 
 import pytest
 
-from both_stores import store_by_real_clock as store
 from celery_singleton_lock import locks, prometheus
 from celery_singleton_lock.inspection.descriptions import short
-from cli_of_one_app import THERE, app, singleton_says
-from limited_tasks import runs
+from support.contract.both_stores import store_by_real_clock as store
+from support.unit.cli_of_one_app import THERE, app, singleton_says
+from support.unit.limited_tasks import runs
 
 __all__ = ["app", "runs", "singleton_says", "store"]
 

@@ -15,7 +15,6 @@ import trustme
 from celery import Celery
 from kombu import Connection
 
-import token_provider
 from celery_singleton_lock.app.address import find_store
 from celery_singleton_lock.errors import ConfigurationError, StoreError
 from celery_singleton_lock.locking.keys import probe_key
@@ -23,13 +22,14 @@ from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest, Mark
 from celery_singleton_lock.locking.stores.rehearsal import rehearse
 from celery_singleton_lock.locking.stores.terms import Terms
-from fault_proxy import FaultProxy
-from pages import ROOT
 from ports import TO_BUS, ReservedPort
 from redis_server import RedisServer
-from servers import LEAST_PRIVILEGES
-from token_provider import OPTION, accept_only
-from waiting import wait_until
+from support.pages import ROOT
+from support.servers import LEAST_PRIVILEGES
+from support.started.fault_proxy import FaultProxy
+from support.tasks import token_provider
+from support.tasks.token_provider import OPTION, accept_only
+from support.waiting import wait_until
 
 pytestmark = pytest.mark.by_version
 OTHER_TOPOLOGY = pytest.mark.nightly(part="failovers")
@@ -125,7 +125,7 @@ def new_tokens():
     return token_provider.Tokens()
 
 
-@pytest.mark.parametrize("path", ["token_provider:Tokens", f"{__name__}.new_tokens"])
+@pytest.mark.parametrize("path", ["support.tasks.token_provider:Tokens", f"{__name__}.new_tokens"])
 def test_a_provider_can_be_named_in_each_way_that_celery_accepts(
     server, client, new_store, fetch, path
 ):
@@ -142,10 +142,10 @@ class NeedsRegion(token_provider.Tokens):
     ("path", "said"),
     [
         ("token_provder.Tokens", "No module named 'token_provder'"),
-        ("token_provider.Token", "has no attribute 'Token'"),
+        ("support.tasks.token_provider.Token", "has no attribute 'Token'"),
         (".Tokens", "Use the full path"),
-        ("token_provider", "not a subclass of redis.CredentialProvider"),
-        ("token_provider.Path", "not a subclass of redis.CredentialProvider"),
+        ("support.tasks.token_provider", "not a subclass of redis.CredentialProvider"),
+        ("support.tasks.token_provider.Path", "not a subclass of redis.CredentialProvider"),
         (f"{__name__}.NeedsRegion", "needs arguments"),
     ],
 )
@@ -175,7 +175,7 @@ def test_a_provider_that_fails_is_an_outage_until_it_works_again(
         with pytest.raises(StoreError):
             use(store)  # a long wait only reports that its connection was closed
         error = error_of(use, store)
-        assert "its credential_provider token_provider.Tokens" in str(error)
+        assert "its credential_provider support.tasks.token_provider.Tokens" in str(error)
         assert not error.is_refused
 
         fetch.side_effect = None
@@ -426,7 +426,7 @@ def test_locks_work_with_the_address_that_the_manual_gives(
         "HOST:PORT": behind_tls(stack, signer.issue_cert(name), *EMULATED[provider]),
         "USER": "app",
         "PASSWORD": TOKEN,
-        "CLASS": "token_provider.Tokens",
+        "CLASS": "support.tasks.token_provider.Tokens",
     }.items():
         url = url.replace(placeholder, value)
     store = new_store(url)

@@ -10,13 +10,13 @@ from typing import NamedTuple
 
 import pytest
 
-import queuer
 from celery_singleton_lock.locking.store_lease import StoreLease
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from redis_server import RedisServer
-from waiting import wait_until
-from wiretap import wiretap
+from support.contract import queuer
+from support.started.wiretap import wiretap
+from support.waiting import wait_until
 
 KEY = "singleton:{7}:1:report:42"
 LINE = "singleton:{7}:line:1:report:42"

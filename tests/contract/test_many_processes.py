@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-import contender
+from support.contract import contender
 
 KEY = "singleton:{7}:1:report:42"
 PROCESSES = 4

@@ -13,7 +13,7 @@ from celery_singleton_lock.locking.stores.base import (
     Parked,
     ParkedRun,
 )
-from parked_fleet import KEY, TTL
+from support.unit.parked_fleet import KEY, TTL
 
 pytestmark = pytest.mark.quick
 

@@ -9,8 +9,8 @@ import pytest
 
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.app.this_worker import THIS_WORKER
-from scope_fleet import dies
-from stopped_stores import show_everywhere
+from support.contract.scope_fleet import dies
+from support.contract.stopped_stores import show_everywhere
 
 HOUR = 3600
 

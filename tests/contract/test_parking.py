@@ -21,8 +21,8 @@ from celery_singleton_lock.worker.waiting.lines import (
     SLOT_COMES_WITHIN,
 )
 from celery_singleton_lock.worker.waiting.runs import State
-from parked_fleet import KEY, Fleet, Run, without_threads
-from parking_machine import ParkingMachine
+from support.unit.parked_fleet import KEY, Fleet, Run, without_threads
+from support.unit.parking_machine import ParkingMachine
 
 pytestmark = pytest.mark.usefixtures(without_threads.__name__)
 

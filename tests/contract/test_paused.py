@@ -6,10 +6,10 @@ from datetime import datetime, timedelta, timezone
 
 import pytest
 
-from both_stores import clock, store_and_clock
-from both_stores import store_by_stopped_clock as store
 from celery_singleton_lock.messages.headers import RESERVED
-from one_worker import RUNS, SKIPPED, OneWorker
+from support.contract.both_stores import clock, store_and_clock
+from support.contract.both_stores import store_by_stopped_clock as store
+from support.unit.one_worker import RUNS, SKIPPED, OneWorker
 
 __all__ = ["clock", "store", "store_and_clock"]
 

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 from celery import states
 
-from both_stores import store_by_real_clock as store
 from celery_singleton_lock.locking.stores.base import Claimant, Parked, ParkedRun, Place
-from cli_of_one_app import HERE, THERE, app, singleton_says, take
+from support.contract.both_stores import store_by_real_clock as store
+from support.unit.cli_of_one_app import HERE, THERE, app, singleton_says, take
 
 __all__ = ["app", "singleton_says", "store", "take"]
 

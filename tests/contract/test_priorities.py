@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from both_stores import clock, store_and_clock, store_by_stopped_clock  # noqa: F401
 from celery_singleton_lock.locking.store_lease import new_owner_token
 from celery_singleton_lock.locking.stores.base import (
     Claimant,
@@ -14,6 +13,7 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
 )
 from celery_singleton_lock.locking.stores.terms import HEAD_START, PLAIN, Rate, Terms
+from support.contract.both_stores import clock, store_and_clock, store_by_stopped_clock  # noqa: F401
 
 KEY = "singleton:{7}:1:report:42"
 

@@ -12,8 +12,8 @@ from celery.worker import state as worker_state
 
 from celery_singleton_lock import StoreError
 from celery_singleton_lock.testing import held
-from manual_recipes import RECIPES
-from scope_fleet import dies
+from support.contract.scope_fleet import dies
+from support.jobs.manual_recipes import RECIPES
 
 pytestmark = pytest.mark.quick
 

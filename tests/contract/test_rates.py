@@ -24,9 +24,9 @@ from celery_singleton_lock.locking.stores.limits import Override, RateUse
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.scripts.constants import LONGEST_DOZE
 from celery_singleton_lock.locking.stores.terms import UNLIMITED, Rate, Terms
-from dozing_line import BEAT, FOR_EVER, KEY, DozingLine
-from fake_clock import FakeClock
-from stopped_time import StoppedTime
+from support.contract.dozing_line import BEAT, FOR_EVER, KEY, DozingLine
+from support.contract.stopped_time import StoppedTime
+from support.fake_clock import FakeClock
 
 pytestmark = pytest.mark.quick
 

@@ -7,14 +7,14 @@ from itertools import permutations
 
 import pytest
 
-import released
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import LockStatus, Mark
 from celery_singleton_lock.testing.store_suite.limits import KEY, LONG, Room
-from patience import have_the_line_live_long, patient
-from released_store import ReleasedStore
-from stopped_time import StoppedTime
+from support.contract.stopped_time import StoppedTime
+from support.patience import have_the_line_live_long, patient
+from support.releases import released
+from support.releases.released_store import ReleasedStore
 
 pytestmark = pytest.mark.usefixtures("long_lines")
 

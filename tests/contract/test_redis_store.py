@@ -41,9 +41,9 @@ from celery_singleton_lock.locking.stores.scripts import build_script
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES, LONGEST_DOZE
 from celery_singleton_lock.locking.stores.workflows import Report, Workflow
 from redis_server import RedisServer
-from servers import LEAST_PRIVILEGES
-from stopped_time import StoppedTime
-from waiting import wait_until
+from support.contract.stopped_time import StoppedTime
+from support.servers import LEAST_PRIVILEGES
+from support.waiting import wait_until
 
 KEY = "singleton:{7}:1:report:42"
 PROBE = "singleton:{0}:check:1"

@@ -9,10 +9,10 @@ from celery import Celery
 
 from celery_singleton_lock import SingletonTask, StoreError
 from celery_singleton_lock.app.locks import AppLocks
-from patience import patient
 from redis_server import RedisServer
-from servers import LEAST_PRIVILEGES
-from store_commands import COMMANDS, PACKAGE
+from support.patience import patient
+from support.servers import LEAST_PRIVILEGES
+from support.store_commands import COMMANDS, PACKAGE
 
 #: Kind of key → the options of a task that needs it.
 KINDS = {

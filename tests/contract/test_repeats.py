@@ -15,8 +15,8 @@ from celery import chain, chord, group
 
 from celery_singleton_lock import DuplicateTaskError, KeyDerivationError, LockHeldError, locks
 from celery_singleton_lock.testing import held
-from manual_recipes import RECIPES
-from waiting import DEADLINE, wait_until
+from support.jobs.manual_recipes import RECIPES
+from support.waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.quick
 

@@ -6,7 +6,7 @@ from celery import Celery
 
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.requeueing import send
-from fault_proxy import FaultProxy
+from support.started.fault_proxy import FaultProxy
 
 
 def test_a_call_after_a_requeue_is_published_although_the_connection_is_lost(private_server):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from both_stores import clock, store_and_clock
-from both_stores import store_by_stopped_clock as store
-from one_worker import RUNS, OneWorker
+from support.contract.both_stores import clock, store_and_clock
+from support.contract.both_stores import store_by_stopped_clock as store
+from support.unit.one_worker import RUNS, OneWorker
 
 __all__ = ["clock", "store", "store_and_clock"]
 

@@ -14,7 +14,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.terms import HEAD_START, with_urgency
 from celery_singleton_lock.worker import revoke_record
 from celery_singleton_lock.worker.revoke_record import REMEMBERED_FOR, RevokeRecord
-from patience import patient
+from support.patience import patient
 
 
 @pytest.fixture

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from celery import states
 
-from both_stores import store_by_real_clock as store
 from celery_singleton_lock.inspection.queues import Message, Queues
 from celery_singleton_lock.locking.stores.base import Claimant
-from cli_of_one_app import THERE, app, singleton_says, take
+from support.contract.both_stores import store_by_real_clock as store
+from support.unit.cli_of_one_app import THERE, app, singleton_says, take
 
 __all__ = ["app", "singleton_says", "store", "take"]
 

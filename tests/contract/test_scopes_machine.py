@@ -25,7 +25,7 @@ from hypothesis.stateful import (
 )
 from kombu.exceptions import SerializerNotInstalled
 
-from scope_fleet import (
+from support.contract.scope_fleet import (
     LOCK_TTL,
     RESERVATION_TTL,
     TICK,

@@ -6,17 +6,17 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-import released
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from fake_clock import FakeClock
-from patience import patient
-from rates_machine import RatesMachine
-from released_store import ReleasedStore
-from seats_machine import RedisSeatsMachine, SeatsMachine
-from stopped_time import StoppedTime
-from twins import Twins
+from support.contract.rates_machine import RatesMachine
+from support.contract.seats_machine import RedisSeatsMachine, SeatsMachine
+from support.contract.stopped_time import StoppedTime
+from support.contract.twins import Twins
+from support.fake_clock import FakeClock
+from support.patience import patient
+from support.releases import released
+from support.releases.released_store import ReleasedStore
 
 
 @pytest.fixture

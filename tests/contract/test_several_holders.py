@@ -8,11 +8,11 @@ import re
 import pytest
 from celery import states
 
-from both_stores import store_by_real_clock as store
 from celery_singleton_lock import DuplicateTaskError, Holder, SingletonTask, locks
 from celery_singleton_lock.inspection import liveness as alive
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
-from cli_of_one_app import HERE, THERE, app, singleton_says, take
+from support.contract.both_stores import store_by_real_clock as store
+from support.unit.cli_of_one_app import HERE, THERE, app, singleton_says, take
 
 __all__ = ["app", "singleton_says", "store", "take"]
 

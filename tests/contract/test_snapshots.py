@@ -10,7 +10,7 @@ import pytest
 from celery_singleton_lock.locking.store_lease import StoreLease
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
-from servers import LEAST_PRIVILEGES
+from support.servers import LEAST_PRIVILEGES
 
 KEY, NEIGHBOUR = "singleton:{7}:1:report:42", "singleton:{7}:1:report:43"
 ME, THEM = Claimant("ours", "celery@here", 7), Claimant("theirs", "celery@there", 8)

@@ -71,9 +71,11 @@ def test_a_failing_credential_provider_is_waited_for_whatever_it_raises(
     private_server, monkeypatch, word
 ):
     fault = type(word, (Exception,), {})
-    monkeypatch.setattr("token_provider.fetch", Mock(side_effect=fault))
+    monkeypatch.setattr("support.tasks.token_provider.fetch", Mock(side_effect=fault))
 
-    error = error_of_check(f"{private_server.url()}?credential_provider=token_provider.Tokens")
+    error = error_of_check(
+        f"{private_server.url()}?credential_provider=support.tasks.token_provider.Tokens"
+    )
 
     assert word in str(error)
     assert is_outage(error), error

@@ -11,8 +11,8 @@ from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest, Mark, Place
 from celery_singleton_lock.locking.stores.redis import ACQUIRE, HOLD, RELEASE, RENEW
-from fault_proxy import FaultProxy
 from redis_server import RedisServer
+from support.started.fault_proxy import FaultProxy
 
 KEY = "singleton:{7}:1:report:42"
 ME = Claimant("me", "celery@here", 11)

@@ -9,7 +9,7 @@ import pytest
 from celery_singleton_lock.locking.stores.base import Place, announced_in
 from celery_singleton_lock.locking.stores.memory import entries
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
-from patience import change_script_calls
+from support.patience import change_script_calls
 
 #: Seconds within which an expiry is announced here, so that a busy machine misses none.
 SOON = 40.0

@@ -17,10 +17,10 @@ from celery_singleton_lock.locking.store_lease import StoreLease
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest, Place
 from celery_singleton_lock.locking.stores.client import connections, endpoint
-from fleets import ClusterFleet, SentinelFleet
 from redis_server import RedisServer
-from servers import LEAST_PRIVILEGES
-from waiting import SHORT_TTL, wait_until
+from support.servers import LEAST_PRIVILEGES
+from support.started.fleets import ClusterFleet, SentinelFleet
+from support.waiting import SHORT_TTL, wait_until
 
 KEYS = [f"singleton:{{{number}}}:1:report" for number in range(64)]
 KEY = KEYS[7]

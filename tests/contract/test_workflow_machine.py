@@ -11,10 +11,10 @@ from hypothesis import Phase
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from fake_clock import FakeClock
-from patience import patient
-from stopped_time import StoppedTime
-from workflow_machine import WorkflowMachine, WorkflowTwins
+from support.contract.stopped_time import StoppedTime
+from support.contract.workflow_machine import WorkflowMachine, WorkflowTwins
+from support.fake_clock import FakeClock
+from support.patience import patient
 
 #: How many orders of events are tried on Redis.
 EXAMPLES = 40

@@ -20,9 +20,9 @@ from celery_singleton_lock.locking.stores.workflows import (
     execution_name,
     step_name,
 )
-from patience import patient
 from redis_server import RedisServer
-from waiting import LOCK_TTL, wait_until
+from support.patience import patient
+from support.waiting import LOCK_TTL, wait_until
 
 pytestmark = pytest.mark.quick
 

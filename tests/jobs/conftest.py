@@ -9,13 +9,13 @@ from uuid import uuid4
 import pytest
 from celery import _state
 
-import rabbitmq_server
-from local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
-from pages import ROOT, blocks
-from patience import patient
-from servers import rabbitmq_or_skip
-from stopped_stores import new_stopped_store  # noqa: F401
-from waiting import LOCK_TTL
+from support.contract.stopped_stores import new_stopped_store  # noqa: F401
+from support.pages import ROOT, blocks
+from support.patience import patient
+from support.servers import rabbitmq_or_skip
+from support.started import rabbitmq_server
+from support.waiting import LOCK_TTL
+from support.worker.local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
 
 
 def shop_of(page):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from pages import ROOT
-from waiting import DEADLINE, wait_until
+from support.pages import ROOT
+from support.waiting import DEADLINE, wait_until
 
 #: In place of the README's sleep, the work lasts until the test lets it end.
 OWN_CODE = """

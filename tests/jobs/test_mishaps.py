@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-import mishaps
-from manual_recipes import RECIPES
-from patience import patient
 from redis_server import RedisServer
-from tiers import IN_CI, row
-from waiting import DEADLINE, wait_until
+from support.jobs import mishaps
+from support.jobs.manual_recipes import RECIPES
+from support.patience import patient
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import IN_CI, row
 
 # Each cell says when the other calls of the lock go on / when this call is done:
 #

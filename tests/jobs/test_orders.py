@@ -8,9 +8,9 @@ from functools import partial
 
 import pytest
 
-from pages import ROOT, blocks
-from tiers import IN_CI, SLOW, row
-from waiting import DEADLINE, wait_until
+from support.pages import ROOT, blocks
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import IN_CI, SLOW, row
 
 GUIDE = ROOT / "docs" / "how-to" / "orders-and-webhooks.md"
 EVENTS = "concert", "opera", "festival"

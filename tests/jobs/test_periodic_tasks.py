@@ -9,16 +9,26 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
 from celery_singleton_lock import lock_refused
 from celery_singleton_lock.app.locks import AppLocks
-from local_nodes import WORKERS
-from pages import ROOT, blocks
-from periodic import DOWNTIME, GUIDE, INTERVAL, LONG_WINDOW, RECIPE, ROWS, TABLE, recipe_in, verdict
-from real_site import RealSite
-from servers import missing
-from simulated_site import SimulatedSite
-from stopped_stores import show_everywhere
+from support.contract.stopped_stores import show_everywhere
+from support.jobs.periodic import (
+    DOWNTIME,
+    GUIDE,
+    INTERVAL,
+    LONG_WINDOW,
+    RECIPE,
+    ROWS,
+    TABLE,
+    recipe_in,
+    verdict,
+)
+from support.jobs.real_site import RealSite
+from support.jobs.simulated_site import SimulatedSite
+from support.pages import ROOT, blocks
+from support.servers import missing
+from support.unit.alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
+from support.worker.local_nodes import WORKERS
 
 IN_TOTAL = {"lock_scope": "one_in_total"}
 COLUMNS = {

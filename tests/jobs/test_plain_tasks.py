@@ -11,10 +11,10 @@ import pytest
 from celery import Celery
 
 from celery_singleton_lock.worker.waiting.outage import TRY_EVERY
-from local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
 from redis_server import RedisServer
-from tiers import IN_CI, QUICK, SLOW, row
-from waiting import DEADLINE, wait_until
+from support.waiting import DEADLINE, wait_until
+from support.worker.local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
+from support.worker.tiers import IN_CI, QUICK, SLOW, row
 
 
 class Site:
@@ -22,7 +22,7 @@ class Site:
 
     def __init__(self, folder, settings, pool):
         self._folder = folder
-        self.worker = LocalWorker(folder, settings, pool=pool, app_module="guest_app")
+        self.worker = LocalWorker(folder, settings, pool=pool, app_module="support.apps.guest_app")
         self.app = Celery(set_as_current=False, changes=dict(self.worker.celeryconfig))
 
     def send(self, name, *texts, **options):

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from celery_singleton_lock.locking.stores.base import MOST_PASSES, MOST_PASSES_IN_ALL
-from servers import missing
+from support.servers import missing
 
 ROOT = Path(__file__).parents[2]
 MODEL = Path(__file__).parent

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import waiting
+from support import waiting
 
 PROGRAM = Path(waiting.__file__).parent / "programs" / "thread_abort.py"
 OUTCOMES = {

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 #: Looking at new threads makes frame objects. The threshold rises with each round, so that in some
 #: round one of them starts a collection, which frees a thread-local object.

@@ -13,7 +13,7 @@ import pytest
 from celery_singleton_lock import forks
 from celery_singleton_lock.escaping import get_logger
 from celery_singleton_lock.mutexes import SignalSafeEvent
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system does not fork")
 

@@ -16,10 +16,10 @@ from traceback import walk_stack
 
 import pytest
 
-import waiting
 from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.body.coroutines import PAUSE, Coroutines, module_name
 from celery_singleton_lock.callers.results import Interrupted
+from support import waiting
 
 PROGRAM = Path(waiting.__file__).parent / "programs" / "interrupted_work.py"
 SLOW = pytest.mark.nightly(part="slow")

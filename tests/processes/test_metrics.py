@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 
-from pages import ROOT, blocks
+from support.pages import ROOT, blocks
 
 PAGE = (ROOT / "docs" / "operations" / "monitoring.md").read_text("utf-8")
 

@@ -10,8 +10,8 @@ from importlib.util import find_spec
 
 import pytest
 
-from no_cloud import without_cloud
-from waiting import DEADLINE
+from support.no_cloud import without_cloud
+from support.waiting import DEADLINE
 
 #: Library → how it requests ``url``. kombu sends with boto3, and receives with pycurl.
 CLIENTS = {

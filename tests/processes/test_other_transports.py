@@ -18,8 +18,8 @@ from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.messages.requeueing import RequeueError
 from celery_singleton_lock.worker.other_brokers import HandBack
 from celery_singleton_lock.worker.startup_warnings import warnings_on_setup, warnings_on_tasks
-from messages import Hands
-from other_transports import NOLOAD, TRANSPORTS, url_of
+from support.tasks.other_transports import NOLOAD, TRANSPORTS, url_of
+from support.unit.messages import Hands
 
 pytestmark = [pytest.mark.by_version, pytest.mark.filterwarnings(NOLOAD)]
 

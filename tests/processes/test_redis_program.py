@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import redis_program
-from pages import ROOT
 from redis_program import PROGRAMS, REDISLITE_VERSION, RedisServerNotFound, server_binary
+from support.pages import ROOT
 
 #: The arguments of ``python -m`` that tox uses for each command.
 DEMO = ["flash_sale"]

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from released import RELEASES
+from support.releases.released import RELEASES
 
 
 @pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.commit)

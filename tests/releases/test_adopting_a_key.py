@@ -8,9 +8,9 @@ from uuid import UUID
 import pytest
 from celery import Celery
 
-import released
 from celery_singleton_lock import SingletonTask
-from local_nodes import close_app
+from support.releases import released
+from support.worker.local_nodes import close_app
 
 pytestmark = pytest.mark.by_version
 

@@ -9,7 +9,7 @@ from celery import Celery
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.options.names import ATTRIBUTES
-from released import run_with
+from support.releases.released import run_with
 
 #: Prints the names with which a task can be bound, of those that it reads.
 BIND_EACH = """

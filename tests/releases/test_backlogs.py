@@ -7,12 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-import left_in_backlogs
-import left_in_redis
-import records
-import released
 from celery_singleton_lock.worker import backlog as backlogs
-from left_in_backlogs import BACKLOG, PLACES, broker_at
+from support.releases import left_in_backlogs, left_in_redis, records, released
+from support.releases.left_in_backlogs import BACKLOG, PLACES, broker_at
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("client")]
 

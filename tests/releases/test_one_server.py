@@ -6,11 +6,11 @@ import time
 
 import pytest
 
-import released
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.testing.store_suite import *  # noqa: F403
-from patience import have_the_line_live_long, patient
-from released_store import ReleasedStore, StoresInTurn
+from support.patience import have_the_line_live_long, patient
+from support.releases import released
+from support.releases.released_store import ReleasedStore, StoresInTurn
 
 pytestmark = pytest.mark.nightly(part="releases")
 

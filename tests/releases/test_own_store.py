@@ -15,8 +15,8 @@ from types import ModuleType
 import pytest
 
 from celery_singleton_lock.testing.store_suite import *  # noqa: F403
-from fake_clock import FakeClock
-from released import write_own_store
+from support.fake_clock import FakeClock
+from support.releases.released import write_own_store
 
 pytestmark = pytest.mark.nightly(part="releases")
 

@@ -6,9 +6,6 @@ import time
 
 import pytest
 
-import left_in_redis
-import records
-import released
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import (
@@ -22,7 +19,9 @@ from celery_singleton_lock.locking.stores.base import (
 )
 from celery_singleton_lock.locking.stores.limits import Override
 from celery_singleton_lock.locking.stores.terms import Rate
-from left_in_redis import (
+from support.patience import have_the_line_live_long, patient
+from support.releases import left_in_redis, records, released
+from support.releases.left_in_redis import (
     BUCKET,
     HOLDER,
     LAST_TOKEN,
@@ -43,8 +42,7 @@ from left_in_redis import (
     report,
     waiting_workflows,
 )
-from patience import have_the_line_live_long, patient
-from released_store import ReleasedStore
+from support.releases.released_store import ReleasedStore
 
 pytestmark = pytest.mark.quick
 

@@ -6,8 +6,7 @@ import json
 
 import pytest
 
-import left_as_results
-import records
+from support.releases import left_as_results, records
 
 pytestmark = pytest.mark.quick
 

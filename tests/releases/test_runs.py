@@ -15,16 +15,15 @@ from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
 import celery_singleton_lock
-import records
-import released
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.features.workflow import header as workflow_header
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Parked, ParkedRun
 from celery_singleton_lock.messages import delivery, headers
-from left_by_runs import WAITING
-from steady import at
+from support.releases import records, released
+from support.releases.left_by_runs import WAITING
+from support.releases.steady import at
 
 pytestmark = pytest.mark.by_version
 

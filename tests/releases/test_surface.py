@@ -13,10 +13,10 @@ from functools import cache
 
 import pytest
 
-import surface
-from breaks import breaks
-from pages import ROOT
-from released import RELEASES, run_with
+from support.pages import ROOT
+from support.releases import surface
+from support.releases.breaks import breaks
+from support.releases.released import RELEASES, TESTS, run_with
 
 
 @pytest.fixture(scope="module")
@@ -26,8 +26,9 @@ def recorded(earlier) -> list[str]:
 
 @cache
 def current() -> list[str]:
-    words = [sys.executable, surface.__file__, "--all"]
-    return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
+    words = [sys.executable, "-m", surface.__name__, "--all"]
+    done = subprocess.run(words, cwd=TESTS, stdout=subprocess.PIPE, text=True, check=True)
+    return done.stdout.splitlines()
 
 
 def test_the_released_api_still_exists_with_compatible_signatures(earlier, recorded):

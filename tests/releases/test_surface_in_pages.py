@@ -6,16 +6,16 @@ import os
 import subprocess
 import sys
 
-import programs
-from programs import ABOUT_TESTS
-from released import SUPPORT
+from support.releases import programs
+from support.releases.programs import ABOUT_TESTS
+from support.releases.released import TESTS
 
 #: A test that takes seconds to stop its worker.
 SLOW = "test_worker.py"
 
 
 def test_the_examples_in_the_released_docs_still_run(earlier, monkeypatch):
-    monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
+    monkeypatch.setenv("PYTHONPATH", str(TESTS), prepend=os.pathsep)
     pages = sorted(page for page in earlier.recorded.glob("pages/*.md") if page.name != ABOUT_TESTS)
 
     process = subprocess.run(

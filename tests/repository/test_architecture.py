@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from pages import ROOT
+from support.pages import ROOT
 
 PACKAGE = ROOT / "celery_singleton_lock"
 PAGE = (ROOT / "ARCHITECTURE.md").read_text("utf-8")

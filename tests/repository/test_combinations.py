@@ -10,7 +10,7 @@ from celery import Celery
 from celery_singleton_lock import ConfigurationError, SingletonTask
 from celery_singleton_lock.options.lock_options import SCOPES
 from celery_singleton_lock.options.policies import POLICIES
-from pages import ROOT
+from support.pages import ROOT
 
 PAGE = (ROOT / "docs" / "reference" / "options.md").read_text("utf-8")
 HEADER, _, *ROWS = [

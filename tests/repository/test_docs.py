@@ -7,24 +7,22 @@ import re
 
 import pytest
 
-import brokers_page
-import conflicts_page
-import endings_page
 from celery_singleton_lock.options.names import ATTRIBUTES, SETTINGS
 from celery_singleton_lock.worker.pools import POOLS
-from pages import ROOT
-from servers import LEAST_PRIVILEGES
+from support.pages import ROOT
+from support.servers import LEAST_PRIVILEGES
+from support.tables import brokers_page, conflicts_page, endings_page
 
 
 @pytest.mark.parametrize(
     "of", [brokers_page, conflicts_page, endings_page], ids=["brokers", "conflicts", "endings"]
 )
 def test_each_generated_table_page_is_up_to_date(of):
-    name = of.__name__.removesuffix("_page")
+    name = of.__name__.rpartition(".")[2].removesuffix("_page")
     written = (ROOT / "tests" / "support" / "tables" / f"{name}.md").read_text("utf-8")
 
     assert written == of.page(), (
-        f"python tests/support/tables/{of.__name__}.py > tests/support/tables/{name}.md"
+        f"PYTHONPATH=tests python -m {of.__name__} > tests/support/tables/{name}.md"
     )
 
 

@@ -6,7 +6,7 @@ import ast
 import re
 
 from celery_singleton_lock.options.policies import Outcome
-from pages import ROOT
+from support.pages import ROOT
 
 FIELD = re.compile(r"%(?:\.\d)?[a-z]")
 #: An example on the page: a block quote with the level, and the message as code.

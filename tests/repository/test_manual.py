@@ -8,10 +8,10 @@ import re
 import pytest
 from celery import Task
 
-import api_page
 import celery_singleton_lock
 from celery_singleton_lock import testing
-from pages import PROSE, ROOT, anchors, links
+from support.pages import PROSE, ROOT, anchors, links
+from support.tables import api_page
 
 DOCS = ROOT / "docs"
 PAGES = {page: page.read_text("utf-8") for page in DOCS.rglob("*.md")}
@@ -38,7 +38,7 @@ def test_no_link_is_dead(name):
 
 def test_the_api_page_is_what_the_docstrings_say():
     assert api_page.page() == API, (
-        "PYTHONPATH=tests/support python tests/support/tables/api_page.py > docs/reference/api.md"
+        "PYTHONPATH=tests python -m support.tables.api_page > docs/reference/api.md"
     )
 
 

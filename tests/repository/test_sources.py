@@ -8,7 +8,7 @@ from graphlib import TopologicalSorter
 import grimp
 import pytest
 
-from pages import ROOT
+from support.pages import ROOT
 
 MODULES = {
     path: ast.parse(path.read_text("utf-8"))

@@ -9,9 +9,9 @@ from urllib.parse import quote, urlsplit
 
 import pytest
 
-from browser import browser_or_skip
-from pages import ROOT
-from waiting import wait_until
+from support.pages import ROOT
+from support.started.browser import browser_or_skip
+from support.waiting import wait_until
 
 SITE = ROOT / "results" / "docs"
 #: What people type, and the page with the answer.

@@ -8,7 +8,7 @@ from typing import Any
 
 from celery.exceptions import DuplicateNodenameWarning
 
-from waiting import DEADLINE, wait_until
+from support.waiting import DEADLINE, wait_until
 
 
 def ask(app: Any, host: str, question: str) -> Any:

@@ -10,9 +10,9 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import rabbitmq_server
 from redis_program import server_binary
 from redis_server import given_url
+from support.started import rabbitmq_server
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

@@ -12,10 +12,10 @@ from typing import NoReturn
 
 import pytest
 
-from rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
 from redis_server import RedisServer
-from sqs_server import SqsServer
-from waiting import wait_until
+from support.started.rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
+from support.started.sqs_server import SqsServer
+from support.waiting import wait_until
 
 #: What a Redis user needs who may do nothing but lock. docs/operations/redis.md has the
 #: same line.

@@ -11,11 +11,11 @@ import pytest
 from celery import _state
 from celery.worker import state
 
-from absent_store import AbsentStore
-from alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
 from celery_singleton_lock.locking.store_lease import StoreLease, new_owner_token
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
-from fake_clock import FakeClock
+from support.fake_clock import FakeClock
+from support.unit.absent_store import AbsentStore
+from support.unit.alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
 
 #: What no test of this folder does: whose method it is, its name, and what it does.
 IO = [

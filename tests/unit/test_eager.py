@@ -11,7 +11,6 @@ from celery import Celery, states
 from celery.app.trace import build_tracer
 from kombu.exceptions import EncodeError
 
-from another_run import THEM, another_ends_when_waited_for, another_runs
 from celery_singleton_lock import (
     ConfigurationError,
     DuplicateTaskError,
@@ -22,7 +21,8 @@ from celery_singleton_lock import (
 )
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import LockRequest
-from hearing import hearing
+from support.hearing import hearing
+from support.unit.another_run import THEM, another_ends_when_waited_for, another_runs
 
 
 @pytest.fixture

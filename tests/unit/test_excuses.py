@@ -11,14 +11,14 @@ import pytest
 from celery import states
 from celery.exceptions import ChordError
 
-import invariants
-from accident_tasks import Run
 from celery_singleton_lock import LeaseLostError
-from excuses import Excuse
-from experiments import Call, Kill, Lock, Scenario
-from released import Release
-from run_summary import excuse_lines
-from workloads import WORKFLOWS
+from support.releases.released import Release
+from support.run_summary import excuse_lines
+from support.tasks.accident_tasks import Run
+from support.worker import invariants
+from support.worker.excuses import Excuse
+from support.worker.experiments import Call, Kill, Lock, Scenario
+from support.worker.workloads import WORKFLOWS
 
 AT = 100.0
 PID = 7

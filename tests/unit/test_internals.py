@@ -29,7 +29,7 @@ from celery_singleton_lock.worker.base_request import BaseRequest
 from celery_singleton_lock.worker.reporting import ReportingRequest
 from celery_singleton_lock.worker.request import SingletonRequest
 from celery_singleton_lock.worker.worker_check import StoreCheck
-from pages import ROOT
+from support.pages import ROOT
 
 pytestmark = pytest.mark.lengthy
 

@@ -11,7 +11,7 @@ from celery import Celery, states
 
 from celery_singleton_lock import ConfigurationError, SingletonTask, lock, locks
 from celery_singleton_lock.app.locks import AppLocks
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 
 @pytest.fixture

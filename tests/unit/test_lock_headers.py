@@ -12,7 +12,6 @@ from celery import Celery
 from celery.app.trace import build_tracer
 from celery.signals import before_task_publish
 
-from another_run import another_holds
 from celery_singleton_lock import ConfigurationError, KeyDerivationError, SingletonTask, lock
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.features.rerun import key_in_main_process
@@ -27,8 +26,9 @@ from celery_singleton_lock.messages.headers import (
     RESERVED,
 )
 from celery_singleton_lock.worker.startup_warnings import _names, _warnings_on_shared_headers
-from messages import Hands
-from operator_commands import run_command
+from support.unit.another_run import another_holds
+from support.unit.messages import Hands
+from support.worker.operator_commands import run_command
 
 #: Each way to lock. Without a conflict in the worker, all of them run the call.
 WAYS = {

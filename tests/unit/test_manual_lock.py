@@ -15,7 +15,6 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 
-from another_run import another_ends_when_waited_for, another_holds
 from celery_singleton_lock import (
     ConfigurationError,
     DuplicateTaskError,
@@ -31,7 +30,8 @@ from celery_singleton_lock.locking import renewal
 from celery_singleton_lock.options import parsing
 from celery_singleton_lock.options.lock_options import is_enabled
 from celery_singleton_lock.options.parsing import _MANUAL_LOCKS
-from waiting import DEADLINE, wait_until
+from support.unit.another_run import another_ends_when_waited_for, another_holds
+from support.waiting import DEADLINE, wait_until
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Pla
 from celery_singleton_lock.locking.stores.limits import rate_limit
 from celery_singleton_lock.locking.stores.terms import Rate
 from celery_singleton_lock.worker.monitoring import _Sender
-from limited_tasks import Runs
+from support.unit.limited_tasks import Runs
 
 PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "monitoring.md").read_text("utf-8")
 

@@ -16,8 +16,6 @@ from celery.contrib.django.task import DjangoTask
 from django.db import connection, transaction
 from flask import Flask, current_app
 
-import django_settings
-from another_run import another_runs
 from celery_singleton_lock import (
     ConfigurationError,
     DuplicateTaskError,
@@ -26,7 +24,9 @@ from celery_singleton_lock import (
     SingletonTask,
 )
 from celery_singleton_lock.django import DjangoSingletonTask
-from orders import Order, place_order
+from support import django_settings
+from support.tasks.orders import Order, place_order
+from support.unit.another_run import another_runs
 
 pytestmark = pytest.mark.lengthy
 

@@ -47,10 +47,10 @@ from celery_singleton_lock.worker.brokers.sqs import SQS, Attributes
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.reporter import WaitReporter
 from celery_singleton_lock.worker.waiting.wakeups import WakeupPipe
-from fake_clock import FakeClock
-from interrupting import interrupter  # noqa: F401
-from parked_fleet import KEY, Fleet, Run, without_threads
-from waiting import DEADLINE
+from support.fake_clock import FakeClock
+from support.unit.interrupting import interrupter  # noqa: F401
+from support.unit.parked_fleet import KEY, Fleet, Run, without_threads
+from support.waiting import DEADLINE
 
 pytestmark = pytest.mark.lengthy
 

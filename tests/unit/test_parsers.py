@@ -28,7 +28,7 @@ from celery_singleton_lock.locking.stores.terms import terms_in
 from celery_singleton_lock.messages import headers, routing
 from celery_singleton_lock.options.limits import parse_limit, parse_rates
 from celery_singleton_lock.options.lock_options import parse_seconds
-from pages import ROOT
+from support.pages import ROOT
 
 pytestmark = pytest.mark.lengthy
 

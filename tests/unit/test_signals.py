@@ -13,7 +13,6 @@ import pytest
 from celery import Celery
 from celery.app.trace import build_tracer
 
-from another_run import another_holds
 from celery_singleton_lock import (
     LockHeldError,
     SingletonTask,
@@ -24,8 +23,9 @@ from celery_singleton_lock.app import events
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.app.outages import Outages
 from celery_singleton_lock.messages.headers import HEADER
-from delivered import delivered
-from hearing import hearing
+from support.hearing import hearing
+from support.unit.another_run import another_holds
+from support.unit.delivered import delivered
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ from celery_singleton_lock.testing import (
     settings,
     store_away,
 )
-from hearing import hearing
+from support.hearing import hearing
 
 
 def new_app(**conf):

@@ -22,18 +22,18 @@ from pytest_celery import (
     CeleryTestWorker,
 )
 
-import rabbitmq_server
-import worker_app
-from experiments import Experiment, Scenario
-from history import KEPT_FOR, History
-from local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
-from paced_runs import PACED
-from patience import patient
-from rabbitmq_troubles import troubled as troubled_server
 from redis_server import RedisServer, given_url
-from servers import missing, rabbitmq_or_skip
-from waiting import LOCK_TTL, wait_until
-from worker_fleet import Fleet
+from support.apps import worker_app
+from support.patience import patient
+from support.servers import missing, rabbitmq_or_skip
+from support.started import rabbitmq_server
+from support.started.rabbitmq_troubles import troubled as troubled_server
+from support.tasks.history import KEPT_FOR, History
+from support.waiting import LOCK_TTL, wait_until
+from support.worker.experiments import Experiment, Scenario
+from support.worker.local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
+from support.worker.paced_runs import PACED
+from support.worker.worker_fleet import Fleet
 
 #: Pool → the library that it needs.
 LIBRARIES = {"gevent": "gevent", "eventlet": "eventlet"}
@@ -99,7 +99,13 @@ def settings(redis_server: Any, lock_server: Any) -> dict[str, Any]:
         "singleton_store_url": patient(lock_server.url()),
         "singleton_lock_ttl": LOCK_TTL,
         "history_url": redis_server.url(1),
-        "include": ["ending_tasks", "conflict_tasks", "scope_tasks", "ported_tasks", "rerun_tasks"],
+        "include": [
+            "support.tasks.ending_tasks",
+            "support.tasks.conflict_tasks",
+            "support.tasks.scope_tasks",
+            "support.tasks.ported_tasks",
+            "support.tasks.rerun_tasks",
+        ],
     }
 
 

@@ -9,15 +9,14 @@ from __future__ import annotations
 import celery
 import pytest
 
-import accidents as a
-import deploys
-import invariants
-import workloads as w
-from backlog_traps import ADDING, FETCHING, STOPPING
-from experiments import Scenario
-from released import LAST_OF_0_1, RELEASES, Release
-from waiting import LOCK_TTL, SHORT_TTL
-from worker_fleet import needs_quorum_queues
+from support.releases.released import LAST_OF_0_1, RELEASES, Release
+from support.tasks.backlog_traps import ADDING, FETCHING, STOPPING
+from support.waiting import LOCK_TTL, SHORT_TTL
+from support.worker import accidents as a
+from support.worker import deploys, invariants
+from support.worker import workloads as w
+from support.worker.experiments import Scenario
+from support.worker.worker_fleet import needs_quorum_queues
 
 BROKERS = ("redis", "direct", "quorum")
 

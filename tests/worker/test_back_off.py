@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from paced_runs import finish, key_of, started
-from rate_tasks import crawl
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.tasks.rate_tasks import crawl
+from support.waiting import DEADLINE, wait_until
+from support.worker.paced_runs import finish, key_of, started
 
 #: Seconds of a pause whose end no test sees.
 LONG = 10 * DEADLINE

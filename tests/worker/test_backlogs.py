@@ -14,8 +14,6 @@ import pytest
 import redis
 from kombu import Queue
 
-import line_tasks
-from asking import command
 from celery_singleton_lock import locks
 from celery_singleton_lock.locking.stores.base import Place
 from celery_singleton_lock.messages.headers import HEADER, Waiting
@@ -24,12 +22,20 @@ from celery_singleton_lock.worker.backlog.mover import POLL_INTERVAL
 from celery_singleton_lock.worker.backlog.rabbitmq import backlog_queue_name
 from celery_singleton_lock.worker.brokers.base import Backlog
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from line_tasks import one, six
-from long_lines import most_passed, parked_on, runs_other_tasks, starts, wait_until_all_wait
-from queue_kinds import queues_of, route_of
-from tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.asking import command
+from support.tasks import line_tasks
+from support.tasks.line_tasks import one, six
+from support.tasks.queue_kinds import queues_of, route_of
+from support.waiting import DEADLINE, wait_until
+from support.worker.long_lines import (
+    most_passed,
+    parked_on,
+    runs_other_tasks,
+    starts,
+    wait_until_all_wait,
+)
+from support.worker.tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
 
 on = partial(for_each, "fleet", indirect=True)
 on_shared = partial(for_each, "shared_fleet", indirect=True)
@@ -43,13 +49,13 @@ MOST_HELD = LONGEST_LINE + 2 * FETCHED_PER_SLOT + 32
 @pytest.fixture
 def fleet(request, new_fleet):
     """A queue without workers."""
-    return new_fleet(getattr(request, "param", "redis"), include=["line_tasks"])
+    return new_fleet(getattr(request, "param", "redis"), include=["support.tasks.line_tasks"])
 
 
 @pytest.fixture(scope="module")
 def shared_fleet(request, open_fleet):
     """A queue with one worker, for tests that change no setting and leave nothing in line."""
-    with open_fleet(request.param, include=["line_tasks"]) as fleet:
+    with open_fleet(request.param, include=["support.tasks.line_tasks"]) as fleet:
         fleet.start()
         yield fleet
 
@@ -557,7 +563,10 @@ def test_an_added_worker_gets_the_runs_that_only_wait_for_a_slot(
     # Given a worker that has read all calls while none could run, and whose two slots are taken
     task, tenants = WORK[work]
     fleet = new_fleet(
-        kind, own_lock_server=True, include=["line_tasks"], worker_prefetch_multiplier=2
+        kind,
+        own_lock_server=True,
+        include=["support.tasks.line_tasks"],
+        worker_prefetch_multiplier=2,
     )
     (first,) = fleet.start(is_slow=True)
     if after in ("a pause", "a deploy"):
@@ -633,7 +642,7 @@ def test_the_order_survives_a_warm_stop_and_the_queue_is_not_left_empty(fleet, c
         else:
             assert 0 < fleet.queued() <= MOST_HELD
         said = re.findall(r"(\d+) waiting calls remain in backlogs.*run: (.*)", worker.logs())
-        left = (str(count - fleet.queued()), "celery -A worker_app singleton requeue")
+        left = (str(count - fleet.queued()), "celery -A support.apps.worker_app singleton requeue")
         assert said == [left] * (count > 120)
         fleet.start()
         wait_until_all_wait(fleet, count)

@@ -9,11 +9,11 @@ import pytest
 from billiard.exceptions import WorkerLostError
 from celery import chain
 
-from paced_runs import PACED, assert_rate, finish, ids, key_of, running, started
-from plan_tasks import asked_by, export, export_with_short_ttl, paced, set_plan
+from support.apps.worker_app import add, open_gate
+from support.tasks.plan_tasks import asked_by, export, export_with_short_ttl, paced, set_plan
+from support.waiting import DEADLINE, wait_until
+from support.worker.paced_runs import PACED, assert_rate, finish, ids, key_of, running, started
 from timeline import most_at_once
-from waiting import DEADLINE, wait_until
-from worker_app import add, open_gate
 
 #: A caller that only knows the name of a task can't call its callable.
 WAYS = ["apply_async", "send_task"]

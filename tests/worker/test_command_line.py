@@ -12,10 +12,7 @@ from click.testing import CliRunner
 
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.waiting.reporter import HEARTBEAT_INTERVAL
-from lock_watch import not_expiring
-from paused_tasks import BY_POLICY, one_of_three
-from waiting import DEADLINE, wait_until
-from worker_app import (
+from support.apps.worker_app import (
     hold,
     hold_in_line,
     hold_under_own_name,
@@ -25,6 +22,9 @@ from worker_app import (
     share,
     wait_for_itself,
 )
+from support.tasks.paused_tasks import BY_POLICY, one_of_three
+from support.waiting import DEADLINE, wait_until
+from support.worker.lock_watch import not_expiring
 
 #: More than the store is told of: of the last ones, only their worker can tell.
 MANY = 14
@@ -125,7 +125,7 @@ def test_the_celery_singleton_command_exits_with_69_if_the_store_is_down(worker,
     away = json.dumps({"singleton_store_url": f"redis://{nowhere}/0"})
 
     code, said = worker.container.exec_run(
-        f"env 'WORKER_APP_SETTINGS={away}' celery -A worker_app singleton list"
+        f"env 'WORKER_APP_SETTINGS={away}' celery -A support.apps.worker_app singleton list"
     )
 
     assert code == 69
@@ -159,7 +159,7 @@ def test_an_operator_sees_several_holders_and_releases_one(operator, start_worke
         return task.apply_async((label,), queue=queue)
 
     # Given two of three seats taken, and a run that needs the whole lock
-    worker = start_worker(concurrency=3, include=["paused_tasks"])
+    worker = start_worker(concurrency=3, include=["support.tasks.paused_tasks"])
     queue, lock = worker.worker_queue, one_of_three.lock(label)
     results = [call(one_of_three), call(one_of_three)]
     wait_until(lambda: len(lock.holders()) == 2, "both run")

@@ -9,14 +9,14 @@ from threading import Timer
 
 import pytest
 
-import line_tasks
-import worker_app
 from celery_singleton_lock.compatibility import UNRECORDED
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from long_lines import runs_other_tasks, starts, wait_until_all_wait
-from safe_kills import main_of
-from tiers import IN_CI, SLOW, for_each
-from waiting import DEADLINE, wait_until
+from support.apps import worker_app
+from support.tasks import line_tasks
+from support.waiting import DEADLINE, wait_until
+from support.worker.long_lines import runs_other_tasks, starts, wait_until_all_wait
+from support.worker.safe_kills import main_of
+from support.worker.tiers import IN_CI, SLOW, for_each
 
 #: More than a worker with two processes prefetches, and too few for a backlog.
 ORDERS = 12
@@ -24,7 +24,9 @@ ORDERS = 12
 
 @pytest.fixture
 def fleet(new_fleet):
-    return new_fleet(include=["line_tasks"], line_grows_for=3600)  # however slow a test is
+    return new_fleet(
+        include=["support.tasks.line_tasks"], line_grows_for=3600
+    )  # however slow a test is
 
 
 @pytest.fixture

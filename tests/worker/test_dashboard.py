@@ -14,12 +14,21 @@ from celery.bin.celery import celery
 from click import Context, Group
 
 from celery_singleton_lock import locks
-from monitored import ALERTS, FOLDER, PANELS, RULES, SHIPPED, SHORTENED, VARIABLES, Monitored
-from patience import patient
-from prometheus_server import program_or_skip
 from redis_server import RedisServer
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.patience import patient
+from support.started.prometheus_server import program_or_skip
+from support.waiting import DEADLINE, wait_until
+from support.worker.monitored import (
+    ALERTS,
+    FOLDER,
+    PANELS,
+    RULES,
+    SHIPPED,
+    SHORTENED,
+    VARIABLES,
+    Monitored,
+)
 
 pytestmark = pytest.mark.nightly(part="browser")
 
@@ -41,7 +50,7 @@ def own_settings(settings, store):
         **settings,
         "singleton_store_url": patient(store.url()),
         "task_default_queue": f"dashboard-{uuid4().hex[:12]}",
-        "include": ["dashboard_tasks"],
+        "include": ["support.tasks.dashboard_tasks"],
         "beat_schedule": {"often": {"task": "dashboard_tasks.notify", "schedule": 1}},
     }
 

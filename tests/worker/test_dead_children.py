@@ -14,16 +14,10 @@ import pytest
 from celery import states
 from celery.exceptions import WorkerLostError
 
-from asking import ask, command
 from celery_singleton_lock import locks
 from celery_singleton_lock.worker import dead_child
 from celery_singleton_lock.worker.dead_child import is_process_gone
-from held_messages import pass_on
-from lock_watch import executes, wait_for_renewal
-from tiers import QUICK
-from timeline import overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import (
+from support.apps.worker_app import (
     hold,
     hold_beyond_ttl,
     hold_for_tenant,
@@ -37,6 +31,12 @@ from worker_app import (
     run_or_fail,
     stop_the_gil,
 )
+from support.asking import ask, command
+from support.tasks.held_messages import pass_on
+from support.waiting import DEADLINE, wait_until
+from support.worker.lock_watch import executes, wait_for_renewal
+from support.worker.tiers import QUICK
+from timeline import overlaps
 
 
 @pytest.fixture
@@ -156,7 +156,10 @@ def test_a_run_that_the_pool_starts_again_has_another_fencing_token(
     # Given a worker whose second process is stopped with a run that it has not read
     order = tmp_path / "order"
     worker = start_worker(
-        pool="prefork", concurrency=2, include=["started_again"], started_again=str(order)
+        pool="prefork",
+        concurrency=2,
+        include=["support.tasks.started_again"],
+        started_again=str(order),
     )
 
     def sent():

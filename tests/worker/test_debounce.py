@@ -7,11 +7,11 @@ from itertools import count, cycle
 
 from celery import states
 
-from held_messages import held_queue, pass_on
-from rerun_tasks import debounced, effect_of, update
-from tiers import ORDER, QUICK, on_pools
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.tasks.held_messages import held_queue, pass_on
+from support.tasks.rerun_tasks import debounced, effect_of, update
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import ORDER, QUICK, on_pools
 
 
 def burst_key(label):

@@ -11,12 +11,12 @@ import pytest
 
 from celery_singleton_lock.inspection import discarding
 from celery_singleton_lock.worker.brokers.redis_restore import POLL_INTERVAL
-from deck_tasks import by_callable, early, order, with_callable_limit
-from long_lines import runs_other_tasks, starts
-from safe_kills import main_of
-from tiers import IN_CI, SLOW, for_each, row
-from waiting import DEADLINE, wait_until
-from worker_app import history, open_gate
+from support.apps.worker_app import history, open_gate
+from support.tasks.deck_tasks import by_callable, early, order, with_callable_limit
+from support.waiting import DEADLINE, wait_until
+from support.worker.long_lines import runs_other_tasks, starts
+from support.worker.safe_kills import main_of
+from support.worker.tiers import IN_CI, SLOW, for_each, row
 
 TO_THE_WORKER = {"reply": True, "limit": 1, "timeout": DEADLINE}
 
@@ -60,7 +60,9 @@ class Sale:
 @pytest.fixture
 def new_sale(new_fleet, label, lock_server):
     def new_sale(kind="redis", on_deck_for=20, **settings):
-        fleet = new_fleet(kind, include=["deck_tasks"], on_deck_for=on_deck_for, **settings)
+        fleet = new_fleet(
+            kind, include=["support.tasks.deck_tasks"], on_deck_for=on_deck_for, **settings
+        )
         fleet.start()
         return Sale(fleet, label, lock_server)
 
@@ -261,7 +263,7 @@ def test_no_run_goes_on_deck_where_that_could_do_harm(new_sale, task, setup):
 
 
 def test_only_a_call_whose_followers_are_parked_may_wait_out_a_close_race(new_fleet, new_label):
-    fleet = new_fleet(include=["deck_tasks"])
+    fleet = new_fleet(include=["support.tasks.deck_tasks"])
     fleet.start()
     calls = {
         "named lock_args": fleet.publish(order, new_label()),

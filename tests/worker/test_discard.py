@@ -13,20 +13,20 @@ import pytest
 from celery import chord, group
 from celery.exceptions import ChordError, TaskRevokedError
 
-from asking import command
-from broker_tasks import tasks_of
 from celery_singleton_lock import ConfigurationError, StoreError, locks, prometheus
 from celery_singleton_lock.cli import discarding
 from celery_singleton_lock.inspection.discarding import Discard
 from celery_singleton_lock.worker.brokers import access, base
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from fault_proxy import FaultProxy
-from long_lines import most_passed
-from operator_commands import run_command
-from released import LAST_OF_0_1, unpack
-from tiers import IN_CI, ORDER, SLOW, for_each, row
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.asking import command
+from support.releases.released import LAST_OF_0_1, unpack
+from support.started.fault_proxy import FaultProxy
+from support.tasks.broker_tasks import tasks_of
+from support.waiting import DEADLINE, wait_until
+from support.worker.long_lines import most_passed
+from support.worker.operator_commands import run_command
+from support.worker.tiers import IN_CI, ORDER, SLOW, for_each, row
 
 #: Calls that wait: more than a worker parks; and also more than one step moves.
 SOME, MANY = 110, 280
@@ -54,7 +54,7 @@ def fleet(request, new_fleet, settings, monkeypatch):
         kind,
         pool="threads",
         concurrency=3,
-        include=["broker_tasks"],
+        include=["support.tasks.broker_tasks"],
         accept_content=["json"],
         **own,
     )

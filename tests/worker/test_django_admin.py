@@ -9,10 +9,10 @@ from uuid import uuid4
 
 import pytest
 
-from browser import browser_or_skip
 from celery_singleton_lock import lock
-from django_site import LOCKS, Site, frozen
-from waiting import wait_until
+from support.started.browser import browser_or_skip
+from support.waiting import wait_until
+from support.worker.django_site import LOCKS, Site, frozen
 
 pytestmark = pytest.mark.nightly(part="browser")
 

@@ -9,13 +9,13 @@ import pytest
 
 from celery_singleton_lock import lock, locks
 from celery_singleton_lock.locking.stores.scripts.constants import LONGEST_DOZE
-from fault_proxy import FaultProxy
-from operator_commands import run_command
-from patience import patient
-from tiers import ORDER, SLOW
-from waiting import DEADLINE, wait_until
-from wiretap import wiretap
-from worker_app import run_in_line
+from support.apps.worker_app import run_in_line
+from support.patience import patient
+from support.started.fault_proxy import FaultProxy
+from support.started.wiretap import wiretap
+from support.waiting import DEADLINE, wait_until
+from support.worker.operator_commands import run_command
+from support.worker.tiers import ORDER, SLOW
 
 
 @pytest.fixture

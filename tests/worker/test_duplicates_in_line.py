@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 import celery_singleton_lock
-import released
-from operator_commands import run_command
-from scope_tasks import ORDERS
-from tiers import IN_CI, SLOW, row
-from waiting import wait_until
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.releases import released
+from support.tasks.scope_tasks import ORDERS
+from support.waiting import wait_until
+from support.worker.operator_commands import run_command
+from support.worker.tiers import IN_CI, SLOW, row
 
 TOTAL, QUEUED = ORDERS
 CURRENT = Path(celery_singleton_lock.__file__).parents[1]
@@ -48,7 +48,7 @@ def new_sale(new_fleet):
     """Makes a fleet, and the task of that scope as its caller has it."""
 
     def new_sale(scope, kind="redis"):
-        fleet = new_fleet(kind, own_lock_server=True, include=["scope_tasks"])
+        fleet = new_fleet(kind, own_lock_server=True, include=["support.tasks.scope_tasks"])
 
         @fleet.app.task(base=celery_singleton_lock.SingletonTask, shared=False, **options_of(scope))
         def order(label, number): ...

@@ -9,13 +9,8 @@ from functools import partial
 import celery
 import pytest
 
-from asking import command
 from celery_singleton_lock import Locks
-from lapsing import LIST, let_entries_lapse
-from rerun_tasks import debounced, update
-from tiers import IN_CI, SLOW, for_each
-from waiting import DEADLINE, wait_until
-from worker_app import (
+from support.apps.worker_app import (
     add,
     hold,
     open_gate,
@@ -25,6 +20,11 @@ from worker_app import (
     share,
     share_late,
 )
+from support.asking import command
+from support.lapsing import LIST, let_entries_lapse
+from support.tasks.rerun_tasks import debounced, update
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import IN_CI, SLOW, for_each
 
 
 @pytest.fixture

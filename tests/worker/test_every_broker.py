@@ -17,8 +17,10 @@ import psutil
 import pytest
 from amqp.exceptions import NotFound
 
-from broker_tasks import LOCK_KEYS, tasks_of
-from brokers import (
+from support.apps.worker_app import open_gate
+from support.started.rabbitmq_server import GivenRabbitmq
+from support.started.rabbitmq_troubles import troubled
+from support.tables.brokers import (
     BROKERS,
     CLASSIC,
     FIFO,
@@ -33,15 +35,13 @@ from brokers import (
     SHORT_VISIBILITY,
     TWO_QUEUES,
 )
-from lock_watch import executes
-from queue_kinds import queues_of, route_of
-from rabbitmq_server import GivenRabbitmq
-from rabbitmq_troubles import troubled
-from tiers import SLOW
+from support.tasks.broker_tasks import LOCK_KEYS, tasks_of
+from support.tasks.queue_kinds import queues_of, route_of
+from support.waiting import wait_until
+from support.worker.lock_watch import executes
+from support.worker.tiers import SLOW
+from support.worker.worker_fleet import needs_quorum_queues
 from timeline import overlaps
-from waiting import wait_until
-from worker_app import open_gate
-from worker_fleet import needs_quorum_queues
 
 pytestmark = pytest.mark.by_version
 
@@ -66,7 +66,7 @@ def fleet(request, open_fleet):
         own = sqs.settings(name + suffix, predefined=broker is PREDEFINED)
         own |= {"broker_url": sqs.caller_url, "workers_url": own["broker_url"]}
     kind = broker.kind if broker.server == "rabbitmq" else "redis"
-    own |= {"broker_kind": broker.kind, "include": ["broker_tasks"], "concurrency": 4}
+    own |= {"broker_kind": broker.kind, "include": ["support.tasks.broker_tasks"], "concurrency": 4}
     with open_fleet(kind, own_lock_server=True, row_of_table=broker.name, **own) as fleet:
         yield fleet
 

@@ -15,13 +15,13 @@ import pytest
 from celery import chain, chord, group, states
 from celery.exceptions import ChordError, TaskRevokedError
 
-from asking import ask
 from celery_singleton_lock import LockHeldError
-from conflict_tasks import DUPLICATES, SHARED, failing_step, hold, step
-from conflicts import HOLDERS_ENDS, JOIN, NOT_STORED, PLACES, POLICIES, End, Outcome
-from tiers import QUICK, SLOW
-from waiting import DEADLINE, wait_until
-from worker_app import note_error, open_gate
+from support.apps.worker_app import note_error, open_gate
+from support.asking import ask
+from support.tables.conflicts import HOLDERS_ENDS, JOIN, NOT_STORED, PLACES, POLICIES, End, Outcome
+from support.tasks.conflict_tasks import DUPLICATES, SHARED, failing_step, hold, step
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import QUICK, SLOW
 
 #: How the task names its policy. Once it is known, both are one: test_skip_fail_requeue shows that.
 BY_A_CALLABLE = pytest.param("by a callable", marks=SLOW)

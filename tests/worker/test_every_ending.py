@@ -14,15 +14,15 @@ from uuid import uuid4
 
 import pytest
 
-import ending_tasks
-from asking import ask, command
-from endings import BY_TTL, ENDINGS, NEVER_TAKEN, POOLS, Outcome
-from lock_watch import LockWatch
 from redis_server import RedisServer
-from tiers import QUICK, SLOW
+from support.apps.worker_app import open_gate
+from support.asking import ask, command
+from support.tables.endings import BY_TTL, ENDINGS, NEVER_TAKEN, POOLS, Outcome
+from support.tasks import ending_tasks
+from support.waiting import wait_until
+from support.worker.lock_watch import LockWatch
+from support.worker.tiers import QUICK, SLOW
 from timeline import overlaps
-from waiting import wait_until
-from worker_app import open_gate
 
 PREFIX = "singleton:"
 

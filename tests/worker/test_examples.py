@@ -21,9 +21,9 @@ import pytest
 import redis
 
 from flash_sale.scores import Score, verdict
-from pages import blocks
 from redis_server import RedisServer, given_url
-from waiting import DEADLINE, wait_until
+from support.pages import blocks
+from support.waiting import DEADLINE, wait_until
 
 #: What goes wrong without our lock, and how often beat fires, is a matter of timing.
 by_the_clock = pytest.mark.nightly(part="order")

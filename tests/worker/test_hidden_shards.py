@@ -8,10 +8,10 @@ import pytest
 
 from celery_singleton_lock.locking.keys import probe_key
 from celery_singleton_lock.locking.stores import store_from_url
-from patience import patient
-from servers import hidden_shards
-from waiting import DEADLINE, wait_until
-from worker_app import hold_in_line, open_gate, run_in_line
+from support.apps.worker_app import hold_in_line, open_gate, run_in_line
+from support.patience import patient
+from support.servers import hidden_shards
+from support.waiting import DEADLINE, wait_until
 
 
 @pytest.mark.nightly(part="failovers")

@@ -10,17 +10,17 @@ from uuid import uuid4
 
 import pytest
 
-import line_tasks
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from celery_singleton_lock.worker.waiting.parking import MOST_PARKED
-from line_tasks import one
-from long_lines import parked_on, runs_other_tasks, starts, wait_until_all_wait
-from operator_commands import run_command
-from rabbitmq_server import GivenRabbitmq
-from released import releases_with
-from takeover_tasks import define
-from tiers import HOSTED, IN_CI, for_each, row
-from waiting import DEADLINE, wait_until
+from support.releases.released import releases_with
+from support.started.rabbitmq_server import GivenRabbitmq
+from support.tasks import line_tasks
+from support.tasks.line_tasks import one
+from support.tasks.takeover_tasks import define
+from support.waiting import DEADLINE, wait_until
+from support.worker.long_lines import parked_on, runs_other_tasks, starts, wait_until_all_wait
+from support.worker.operator_commands import run_command
+from support.worker.tiers import HOSTED, IN_CI, for_each, row
 
 LOST = "Connection to broker lost"
 NO_BACKLOG = "Could not create a backlog"
@@ -49,7 +49,11 @@ def hosted(rabbitmq, new_fleet):
         if server:
             undo = (f"application:set_env(rabbit, {name}, {DEFAULTS[name]})" for name in server)
             stack.callback(rabbitmq.control, "eval", ", ".join(undo) + ".")
-        settings = {"broker_url": rabbitmq.url[:-1] + vhost, "include": ["line_tasks"], **settings}
+        settings = {
+            "broker_url": rabbitmq.url[:-1] + vhost,
+            "include": ["support.tasks.line_tasks"],
+            **settings,
+        }
         fleet = new_fleet(kind, own_lock_server=True, **settings)
         stack.callback(fleet.teardown)
         fleet.vhost = vhost
@@ -349,7 +353,7 @@ def test_a_running_worker_restores_both_lists_of_backlogs(hosted, lost, label):
 def test_two_releases_add_to_each_others_backlogs_and_empty_them(
     hosted, kind, first, release, unpacked, label, history
 ):
-    fleet = hosted(kind, include=["takeover_tasks"])
+    fleet = hosted(kind, include=["support.tasks.takeover_tasks"])
     packages = [unpacked[release], None][:: 1 if first == "old" else -1]
     labels, sent = [f"{label}{n}" for n in range(3)], []
     task = define(fleet.app).wait

@@ -7,10 +7,10 @@ import shlex
 
 import pytest
 
-from operator_commands import run_command
-from tiers import IN_CI, SLOW, for_each
-from waiting import DEADLINE, wait_until
-from worker_app import add, hold, open_gate
+from support.apps.worker_app import add, hold, open_gate
+from support.waiting import DEADLINE, wait_until
+from support.worker.operator_commands import run_command
+from support.worker.tiers import IN_CI, SLOW, for_each
 
 pytestmark = pytest.mark.by_version
 
@@ -21,7 +21,9 @@ def wait_until_free(label):
 
 @for_each("task", skipping=IN_CI, waiting=IN_CI)
 def test_the_command_in_the_warning_lets_calls_run_again(new_fleet, history, label, task):
-    fleet = new_fleet(include=["hanging_tasks"], task_time_limit=None, task_soft_time_limit=2)
+    fleet = new_fleet(
+        include=["support.tasks.hanging_tasks"], task_time_limit=None, task_soft_time_limit=2
+    )
     fleet.start(concurrency=3)
     name = f"hanging_tasks.{task}"
     (hung,) = fleet.publish(name, label)
@@ -42,7 +44,7 @@ def test_the_command_in_the_warning_lets_calls_run_again(new_fleet, history, lab
     )
     (command,) = re.findall("WARNING/.* stop it with: (.*)", fleet.logs())
     *start, signal, task_id = shlex.split(command)
-    assert start == ["celery", "-A", "worker_app", "control", "terminate"]
+    assert start == ["celery", "-A", "support.apps.worker_app", "control", "terminate"]
 
     fleet.app.control.terminate(task_id, signal=signal)
     fleet.wait_for_log("exited unexpectedly")

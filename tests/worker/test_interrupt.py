@@ -13,17 +13,17 @@ import pytest
 from celery import chord, states, uuid
 from celery.exceptions import ChordError, SoftTimeLimitExceeded
 
-import interrupt_tasks as tasks
-from asking import command
 from celery_singleton_lock import DuplicateTaskError
-from fleets import ClusterFleet
-from interrupt_tasks import noted
-from patience import patient
-from released import LAST_OF_0_1
-from waiting import DEADLINE, wait_until
-from wiretap import wiretap
-from worker_app import add, open_gate
-from worker_fleet import NO_REMOTE_CONTROL
+from support.apps.worker_app import add, open_gate
+from support.asking import command
+from support.patience import patient
+from support.releases.released import LAST_OF_0_1
+from support.started.fleets import ClusterFleet
+from support.started.wiretap import wiretap
+from support.tasks import interrupt_tasks as tasks
+from support.tasks.interrupt_tasks import noted
+from support.waiting import DEADLINE, wait_until
+from support.worker.worker_fleet import NO_REMOTE_CONTROL
 
 SLOW = pytest.mark.nightly(part="slow")
 OTHER_POOLS = ["threads", "gevent", "eventlet"]
@@ -323,7 +323,7 @@ def test_a_call_sent_with_send_task_interrupts_too(app, worker, history, label):
 def test_a_worker_of_an_earlier_release_finishes_its_run_under_rerun(
     start_worker, unpacked, worker, history, label
 ):
-    old = start_worker(release=unpacked[LAST_OF_0_1], include=["interrupt_before"])
+    old = start_worker(release=unpacked[LAST_OF_0_1], include=["support.tasks.interrupt_before"])
     first = sender(tasks.render, label, old)()
     history.wait_for_starts(label)
 

@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 from celery import states, uuid
 
-import handed_out_tasks as tasks
 from celery_singleton_lock import DuplicateTaskError
-from interrupt_tasks import noted
-from waiting import DEADLINE, wait_until
+from support.tasks import handed_out_tasks as tasks
+from support.tasks.interrupt_tasks import noted
+from support.waiting import DEADLINE, wait_until
 
 SLOW = pytest.mark.nightly(part="slow")
 CANCELLED, CHECKED = "shared_loop:creates_tasks", "async_to_sync:gathers_errors"

@@ -10,9 +10,7 @@ from collections import Counter
 import pytest
 from celery import chord, states
 
-from tiers import QUICK, SLOW, on_pools
-from waiting import DEADLINE, wait_until
-from worker_app import (
+from support.apps.worker_app import (
     collect,
     open_gate,
     share,
@@ -20,6 +18,8 @@ from worker_app import (
     share_late,
     share_with_short_ttl,
 )
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import QUICK, SLOW, on_pools
 
 #: What a worker logs of a run that has joined another one.
 JOINED = "was requeued to wait for the result of an identical call"

@@ -16,16 +16,16 @@ from threading import Timer
 
 import pytest
 
-import line_tasks
-from rabbitmq_server import GivenRabbitmq
-from waiting import SHORT_TTL, wait_until
-from worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
+from support.started.rabbitmq_server import GivenRabbitmq
+from support.tasks import line_tasks
+from support.waiting import SHORT_TTL, wait_until
+from support.worker.worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
 
 pytestmark = pytest.mark.nightly(part="accidents")
 
 SETTINGS = {
     **NO_REMOTE_CONTROL,
-    "include": ["line_tasks"],
+    "include": ["support.tasks.line_tasks"],
     "task_acks_late": True,
     "singleton_lock_ttl": SHORT_TTL,
     "body_takes": 0.02,

@@ -10,8 +10,8 @@ from celery import Celery, chain, chord, group
 
 from celery_singleton_lock import DuplicateTaskError
 from celery_singleton_lock.testing import fresh_locks, held, let_time_pass, queued
-from keyed_tasks import define
-from waiting import DEADLINE, wait_until
+from support.tasks.keyed_tasks import define
+from support.waiting import DEADLINE, wait_until
 
 # The kit finds an eager canvas by the names of Celery's local variables.
 pytestmark = pytest.mark.by_version
@@ -32,7 +32,7 @@ REPEATS = {
 
 @pytest.fixture(scope="module")
 def fleet(open_fleet):
-    with open_fleet(include=["keyed_tasks"], worker_send_task_events=True) as fleet:
+    with open_fleet(include=["support.tasks.keyed_tasks"], worker_send_task_events=True) as fleet:
         define(fleet.app)
         fleet.start()
         yield fleet

@@ -13,12 +13,12 @@ import pytest
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.worker.brokers.base import BYTES_AT_ONCE
-from line_tasks import add, one, without_lock
-from long_lines import starts, wait_until_all_wait
-from operator_commands import run_command
-from safe_kills import main_of
-from tiers import HOSTED, IN_CI, for_each, row
-from waiting import DEADLINE, wait_until
+from support.tasks.line_tasks import add, one, without_lock
+from support.waiting import DEADLINE, wait_until
+from support.worker.long_lines import starts, wait_until_all_wait
+from support.worker.operator_commands import run_command
+from support.worker.safe_kills import main_of
+from support.worker.tiers import HOSTED, IN_CI, for_each, row
 
 MEGABYTE = "x" * 1_000_000
 
@@ -44,7 +44,7 @@ def test_the_main_process_needs_at_most_twice_the_memory_of_a_plain_worker(
     new_fleet, kind, count, tenants, own, new_label, given
 ):
     count = given.large_calls if count == "more" else count
-    fleet = new_fleet(kind, own_lock_server=True, include=["line_tasks"], **own)
+    fleet = new_fleet(kind, own_lock_server=True, include=["support.tasks.line_tasks"], **own)
     fleet.publish(without_lock, label := new_label(), 0, MEGABYTE, count=50)
     (plain,) = fleet.start()
     starts(label, 50)
@@ -75,7 +75,7 @@ def test_the_main_process_needs_at_most_twice_the_memory_of_a_plain_worker(
 def test_a_full_worker_stops_reading_while_the_broker_takes_nothing_back(
     new_fleet, troubled, label
 ):
-    fleet = new_fleet("direct", own_lock_server=True, include=["line_tasks"])
+    fleet = new_fleet("direct", own_lock_server=True, include=["support.tasks.line_tasks"])
     fleet.locks.pause(one, DEADLINE)
     sent = fleet.publish(one, label, 0, MEGABYTE, count=100)
 
@@ -98,7 +98,7 @@ def test_a_large_call_gets_its_free_lock_while_others_fill_the_worker(
     fleet = new_fleet(
         kind,
         own_lock_server=True,
-        include=["line_tasks"],
+        include=["support.tasks.line_tasks"],
         singleton_max_backlogs=most_backlogs,
         broker_transport_options=options,
     )
@@ -120,7 +120,7 @@ def test_a_large_call_gets_its_free_lock_while_others_fill_the_worker(
 def test_commands_hold_a_few_large_calls_at_a_time_also_behind_small_ones(
     new_fleet, kind, command, compression, label
 ):
-    fleet = new_fleet(kind, own_lock_server=True, include=["line_tasks"])
+    fleet = new_fleet(kind, own_lock_server=True, include=["support.tasks.line_tasks"])
 
     @fleet.app.task(base=SingletonTask, name=one.name, lock_name=one.lock_name, shared=False)
     def as_the_operator_knows_it(label, tenant=0, padding=""): ...

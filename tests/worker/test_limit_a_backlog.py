@@ -8,18 +8,18 @@ import re
 from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
-from broker_tasks import tasks_of
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.backlog.survey import waiting_in_backlogs
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.tasks.broker_tasks import tasks_of
+from support.waiting import DEADLINE, wait_until
 
 #: Calls that wait: more than a worker parks.
 MANY = 200
 
 
 def test_the_limit_command_changes_the_limit_and_rate_of_a_backlog(new_fleet, history, label):
-    fleet = new_fleet(own_lock_server=True, include=["broker_tasks"])
+    fleet = new_fleet(own_lock_server=True, include=["support.tasks.broker_tasks"])
     app, export = fleet.app, tasks_of(fleet.app).export
     app.set_current()
 

@@ -6,7 +6,10 @@ import celery
 import pytest
 
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from paced_runs import (
+from support.apps.worker_app import open_gate
+from support.tasks.rate_tasks import hourly, two_at_once
+from support.waiting import DEADLINE, wait_until
+from support.worker.paced_runs import (
     PACED,
     drain,
     finish,
@@ -15,10 +18,7 @@ from paced_runs import (
     started,
     wait_until_dozing,
 )
-from rate_tasks import hourly, two_at_once
 from timeline import most_at_once
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
 
 #: Seconds of an override whose end no test sees.
 LONG = 10 * DEADLINE

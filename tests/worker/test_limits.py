@@ -17,16 +17,16 @@ from billiard.exceptions import WorkerLostError
 from celery import chain
 from celery.exceptions import TaskRevokedError
 
-import limit_tasks as tasks
-from asking import command
 from celery_singleton_lock import DuplicateTaskError, LockHeldError, locks
-from limit_tasks import LIMIT, PERIOD
-from paced_runs import finish
-from patience import patient
+from support.apps.worker_app import hold_at_other_gate, hold_in_line, open_gate
+from support.asking import command
+from support.patience import patient
+from support.tasks import limit_tasks as tasks
+from support.tasks.limit_tasks import LIMIT, PERIOD
+from support.waiting import DEADLINE, SHORT_TTL, wait_until
+from support.worker.paced_runs import finish
+from support.worker.worker_fleet import needs_quorum_queues
 from timeline import most_at_once
-from waiting import DEADLINE, SHORT_TTL, wait_until
-from worker_app import hold_at_other_gate, hold_in_line, open_gate
-from worker_fleet import needs_quorum_queues
 
 WITH_LIMITS = {"include": [tasks.__name__], "worker_lost_wait": 0.1}
 #: Of each shared worker: one more than a full lock takes.
@@ -361,7 +361,7 @@ def test_all_seats_are_restored_when_redis_has_lost_its_data(
 def test_a_run_on_a_release_without_limits_takes_the_lock_exclusively(
     pair, start_worker, release, seat, history, label
 ):
-    old = start_worker(release=release, include=["accident_tasks"])
+    old = start_worker(release=release, include=["support.tasks.accident_tasks"])
     assert f"The package is {release}" in old.logs()
     (first,) = seat(hold_at_other_gate, old, count=1, kwargs={"gate": (gate := uuid4().hex)})
     shared = line_up(tasks.wait, label, *pair, count=LIMIT)

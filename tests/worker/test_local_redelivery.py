@@ -7,14 +7,14 @@ from itertools import product
 
 import pytest
 
-from broker_tasks import tasks
-from rabbitmq_server import GivenRabbitmq, RabbitmqServer
-from rabbitmq_troubles import REFUSALS
-from tiers import IN_CI, SLOW, row
+from support.apps.worker_app import open_gate
+from support.started.rabbitmq_server import GivenRabbitmq, RabbitmqServer
+from support.started.rabbitmq_troubles import REFUSALS
+from support.tasks.broker_tasks import tasks
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import IN_CI, SLOW, row
+from support.worker.worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
 from timeline import overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
-from worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def start_conflict(new_fleet, history, labels):
     """
 
     def start_conflict(kind="direct", task=tasks.wait, **settings):
-        settings |= {"include": ["broker_tasks"], **NO_REMOTE_CONTROL}
+        settings |= {"include": ["support.tasks.broker_tasks"], **NO_REMOTE_CONTROL}
         elsewhere, fleet = new_fleet("direct", **settings), new_fleet(kind, **settings)
         elsewhere.start()
         elsewhere.send(task, labels[0])

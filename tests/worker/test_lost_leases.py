@@ -5,11 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_singleton_lock import DuplicateTaskError, LeaseLostError
-from patience import patient
-from tiers import QUICK, SLOW, on_pools
-from timeline import overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import (
+from support.apps.worker_app import (
     LOCK_KEYS,
     hold,
     hold_at_other_gate,
@@ -17,6 +13,10 @@ from worker_app import (
     open_gate,
     stop_when_lost,
 )
+from support.patience import patient
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import QUICK, SLOW, on_pools
+from timeline import overlaps
 
 
 @on_pools("threads", "solo", "gevent", "eventlet", prefork=QUICK)

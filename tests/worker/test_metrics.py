@@ -7,15 +7,15 @@ from urllib.request import urlopen
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-import invariants
-from accident_tasks import name_of
-from accidents import a_body_is_killed, runs_go_on
-from experiments import Scenario
 from ports import ReservedPort
-from safe_kills import children_of
-from waiting import LOCK_TTL, wait_until
-from worker_app import die_once
-from workloads import Stream, Workload
+from support.apps.worker_app import die_once
+from support.tasks.accident_tasks import name_of
+from support.waiting import LOCK_TTL, wait_until
+from support.worker import invariants
+from support.worker.accidents import a_body_is_killed, runs_go_on
+from support.worker.experiments import Scenario
+from support.worker.safe_kills import children_of
+from support.worker.workloads import Stream, Workload
 
 #: Processes of the pool.
 SLOTS = 2
@@ -35,7 +35,7 @@ def counting(folder):
     """The settings of a worker that serves metrics, and often replaces its children."""
     port = ReservedPort()
     yield {
-        "include": ["accident_tasks", "metrics_server"],
+        "include": ["support.tasks.accident_tasks", "support.tasks.metrics_server"],
         "metrics_port": port.number,
         "concurrency": SLOTS,
         "worker_max_tasks_per_child": 2,

@@ -10,15 +10,19 @@ from celery import Celery, chord
 from celery.canvas import chunks, xmap, xstarmap
 
 from celery_singleton_lock import DuplicateTaskError
-from waiting import DEADLINE
-from wiretap import wiretap
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.started.wiretap import wiretap
+from support.waiting import DEADLINE
 
 
 @pytest.fixture(scope="module")
 def mixing_worker(launch):
     return launch(
-        name="mixing", pool="threads", concurrency=8, app_module="mixing_app", include=None
+        name="mixing",
+        pool="threads",
+        concurrency=8,
+        app_module="support.apps.mixing_app",
+        include=None,
     )
 
 
@@ -91,7 +95,9 @@ def sender_and_worker(request, settings, start_worker, tmp_path):
         yield request.getfixturevalue("app"), request.getfixturevalue("worker")
         return
     own = {"result_backend": f"file://{tmp_path}", "include": None}
-    worker = start_worker(pool="threads", concurrency=4, app_module="mixing_app", **own)
+    worker = start_worker(
+        pool="threads", concurrency=4, app_module="support.apps.mixing_app", **own
+    )
     with Celery("sender", set_as_current=False, changes={**settings, **own}) as sender:
         yield sender, worker
 

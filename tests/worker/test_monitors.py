@@ -9,9 +9,9 @@ import pytest
 from celery import states
 from celery.events.state import State
 
-from tiers import QUICK, SLOW
-from waiting import DEADLINE, wait_until
-from worker_app import hold, hold_in_line, open_gate, run_in_line, stop_when_lost
+from support.apps.worker_app import hold, hold_in_line, open_gate, run_in_line, stop_when_lost
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import QUICK, SLOW
 
 
 class Monitor:

@@ -13,8 +13,8 @@ import celery
 import pytest
 
 from redis_server import END_WITH_PARENT, RedisServer
-from tiers import SLOW
-from waiting import DEADLINE
+from support.waiting import DEADLINE
+from support.worker.tiers import SLOW
 
 pytestmark = [SLOW, pytest.mark.by_version]
 

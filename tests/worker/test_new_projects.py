@@ -9,9 +9,9 @@ import sys
 
 import pytest
 
-from pages import ROOT, blocks
-from tiers import SLOW, row
-from waiting import DEADLINE
+from support.pages import ROOT, blocks
+from support.waiting import DEADLINE
+from support.worker.tiers import SLOW, row
 
 PAGE = ROOT / "docs" / "how-to" / "test-your-tasks.md"
 TESTS = {block.name: block.text for block in blocks(PAGE) if "test" in (block.name or "")}

@@ -19,12 +19,12 @@ from celery_singleton_lock import ConfigurationError, locks
 from celery_singleton_lock.worker.backlog.survey import waiting_in_backlogs
 from celery_singleton_lock.worker.waiting.lines import REPORTED
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from operator_commands import run_command
-from tiers import IN_CI, ORDER, SLOW, for_each, row
-from waiting import DEADLINE, LOCK_TTL, SHORT_TTL, wait_until
-from worker_app import open_gate
-from worker_fleet import NO_REMOTE_CONTROL
-from workflow_app import add_tasks
+from support.apps.worker_app import open_gate
+from support.apps.workflow_app import add_tasks
+from support.waiting import DEADLINE, LOCK_TTL, SHORT_TTL, wait_until
+from support.worker.operator_commands import run_command
+from support.worker.tiers import IN_CI, ORDER, SLOW, for_each, row
+from support.worker.worker_fleet import NO_REMOTE_CONTROL
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:The ``noload`` loader"),  # kombu's, with SQLAlchemy 2.1
@@ -153,7 +153,7 @@ def settings_of(name):
 def fleet(request, new_fleet, new_app):
     """A queue without workers. Its setting ``of_commands`` has what differs for the commands."""
     name = f"unasked-{uuid4().hex[:12]}"
-    own = {"app_module": "workflow_app", "concurrency": 4, **settings_of(name)}
+    own = {"app_module": "support.apps.workflow_app", "concurrency": 4, **settings_of(name)}
     for settings, of_commands in BROKERS[getattr(request, "param", "redis")](request, name):
         fleet = new_fleet(**own | settings, of_commands=of_commands)
         add_tasks(fleet.app)

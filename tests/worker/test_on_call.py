@@ -13,13 +13,13 @@ import pytest
 from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
-from asking import ask
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.brokers.redis_restore import RETURNS_AFTER
-from lock_watch import not_expiring
-from patience import patient
-from waiting import DEADLINE, SHORT_TTL, wait_until
-from worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
+from support.asking import ask
+from support.patience import patient
+from support.waiting import DEADLINE, SHORT_TTL, wait_until
+from support.worker.lock_watch import not_expiring
+from support.worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
 
 slow = pytest.mark.nightly(part="slow")
 
@@ -31,7 +31,7 @@ def new_shop(new_fleet, private_server):
     def new_shop(kind="redis", **settings):
         return new_fleet(
             kind,
-            app_module="shop_app",
+            app_module="support.apps.shop_app",
             result_backend=private_server.url(1),
             singleton_store_url=patient(private_server.url(2)),
             **settings,
@@ -67,7 +67,7 @@ def in_a_shell(shop, *words, **changed):
         "PYTHONPATH": os.pathsep.join([*PYTHON_PATH, os.environ.get("PYTHONPATH", "")]),
         ENVIRONMENT_VARIABLE: json.dumps(shop.settings | changed),
     }
-    command = [sys.executable, "-m", "celery", "-A", "shop_app", "singleton", *words]
+    command = [sys.executable, "-m", "celery", "-A", "support.apps.shop_app", "singleton", *words]
     done = subprocess.run(command, env=os.environ | own, capture_output=True, text=True)
     return done.returncode, done.stdout + done.stderr
 
@@ -190,7 +190,7 @@ def test_commands_distinguish_live_and_dead_workflows(new_shop, kind):
     queue = f"later-{uuid4().hex[:8]}"
     routes = {"on_call_workflows.load": {"queue": queue}}
     shop = new_shop(kind, singleton_lock_ttl=SHORT_TTL, task_routes=routes)
-    (worker,) = shop.start(concurrency=3, include=["on_call_workflows"])
+    (worker,) = shop.start(concurrency=3, include=["support.tasks.on_call_workflows"])
     ask(shop.app, worker.hostname(), "ping")
 
     def start(task, task_id, *args):

@@ -8,11 +8,11 @@ import pytest
 from celery import states
 
 from celery_singleton_lock import DuplicateTaskError
-from lock_watch import wait_for_renewal
-from tiers import QUICK, SLOW, on_pools
+from support.apps.worker_app import hold, hold_beyond_ttl, open_gate, run
+from support.waiting import DEADLINE, wait_until
+from support.worker.lock_watch import wait_for_renewal
+from support.worker.tiers import QUICK, SLOW, on_pools
 from timeline import most_at_once, overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import hold, hold_beyond_ttl, open_gate, run
 
 OTHER_POOLS = ["threads", "solo", "gevent", "eventlet"]
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from other_transports import NOLOAD, url_of
-from tiers import SLOW, row
-from waiting import DEADLINE, wait_until
-from worker_app import add, run_in_line, run_in_line_late
+from support.apps.worker_app import add, run_in_line, run_in_line_late
+from support.tasks.other_transports import NOLOAD, url_of
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import SLOW, row
 
 pytestmark = pytest.mark.filterwarnings(NOLOAD)
 
@@ -28,7 +28,7 @@ def test_runs_that_wait_for_their_lock_or_their_eta_survive_a_warm_shutdown(
 ):
     settings = {
         "broker_url": url_of(broker, tmp_path),
-        "include": ["other_transports"],
+        "include": ["support.tasks.other_transports"],
         "task_default_queue": "orders",
         "task_queues": {"orders": ROUTE},
         "worker_enable_remote_control": False,

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from pages import NAMES, ROOT, blocks
-from reader import Reader
 from redis_server import RedisServer
+from support.pages import NAMES, ROOT, blocks
+from support.worker.reader import Reader
 
 WITH_BLOCKS = [name for name in NAMES if any(blocks(ROOT / name))]
 #: Parts of the warnings which say that calls are dropped or unprotected, or a value is misread.

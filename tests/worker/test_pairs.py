@@ -22,7 +22,8 @@ from celery import Celery, states
 
 from celery_singleton_lock import ConfigurationError
 from celery_singleton_lock.features.join import JOIN_GRACE
-from pair_tasks import (
+from support.apps.worker_app import open_gate
+from support.tasks.pair_tasks import (
     BACK_OFF,
     FEATURES,
     HOLD,
@@ -41,8 +42,7 @@ from pair_tasks import (
     forget,
     was,
 )
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from support.waiting import DEADLINE, wait_until
 
 #: How many scenarios run at once. Each needs up to three worker processes.
 AT_ONCE = 8
@@ -87,7 +87,7 @@ def outcome(request, open_fleet):
     items = [item for item in items if "outcome" in item.fixturenames]
     pairs = [item.callspec.params["pair"] for item in items]
     settings = {
-        "include": ["pair_tasks"],
+        "include": ["support.tasks.pair_tasks"],
         "pairs": pairs,
         "patched": {
             "worker.waiting.overflow.LONGEST_LINE": 1,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-import line_tasks
-from asking import ask, command
-from tiers import IN_CI, QUICK, SLOW, for_each
-from waiting import DEADLINE, wait_until
-from worker_app import hold_in_line, open_gate, run, run_in_line
+from support.apps.worker_app import hold_in_line, open_gate, run, run_in_line
+from support.asking import ask, command
+from support.tasks import line_tasks
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import IN_CI, QUICK, SLOW, for_each
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def test_a_message_that_comes_after_a_waiting_run_has_started_stays_in_the_broke
 ):
     # Given a worker that has asked Redis for a message while its only run waited, and is full now
     fleet = new_fleet(
-        include=["line_tasks"],
+        include=["support.tasks.line_tasks"],
         is_slow=True,
         worker_prefetch_multiplier=1,
         broker_transport_options={"polling_interval": DEADLINE},  # the timeout of BRPOP
@@ -84,7 +84,7 @@ def test_a_message_that_comes_after_a_waiting_run_has_started_stays_in_the_broke
 def test_on_redis_the_first_call_to_wait_does_not_go_behind_the_rest_of_its_queue(
     new_fleet, label, new_label
 ):
-    fleet = new_fleet(include=["line_tasks"], worker_prefetch_multiplier=1)
+    fleet = new_fleet(include=["support.tasks.line_tasks"], worker_prefetch_multiplier=1)
     with line_tasks.one.lock(label):
         (first,) = fleet.publish(line_tasks.one, label)
         others = fleet.publish(run, new_label(), count=10)
@@ -100,7 +100,7 @@ def test_on_redis_the_first_call_to_wait_does_not_go_behind_the_rest_of_its_queu
 def test_a_run_that_is_woken_after_the_signal_to_stop_is_left_to_the_next_worker(
     new_fleet, history, label, signal
 ):
-    fleet = new_fleet(include=["line_tasks"])
+    fleet = new_fleet(include=["support.tasks.line_tasks"])
     (worker,) = fleet.start(signal_at_wakeup=signal)
     with line_tasks.one.lock(label):
         (task_id,) = fleet.publish(line_tasks.one, label)

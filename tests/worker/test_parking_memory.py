@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from celery_singleton_lock.worker.waiting.parking import MOST_PARKED
-from safe_kills import main_of
-from waiting import DEADLINE, wait_until
-from worker_app import add, hold_in_line, open_gate, run_in_line
+from support.apps.worker_app import add, hold_in_line, open_gate, run_in_line
+from support.waiting import DEADLINE, wait_until
+from support.worker.safe_kills import main_of
 
 #: Bytes in the main process for each call that it has parked.
 MOST_MEMORY = 12_000

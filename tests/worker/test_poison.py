@@ -7,18 +7,18 @@ from contextlib import suppress
 import pytest
 from kombu import Connection
 
-from broker_tasks import tasks
 from celery_singleton_lock import DeliveryLimitError
-from rabbitmq_troubles import DEAD_LETTERS
-from tiers import SLOW
+from support.apps.worker_app import open_gate
+from support.started.rabbitmq_troubles import DEAD_LETTERS
+from support.tasks.broker_tasks import tasks
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import SLOW
+from support.worker.worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
 from timeline import overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
-from worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
 
 pytestmark = SLOW
 
-SETTINGS = {"include": ["broker_tasks"], **NO_REMOTE_CONTROL}
+SETTINGS = {"include": ["support.tasks.broker_tasks"], **NO_REMOTE_CONTROL}
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ from click.testing import CliRunner
 
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.pools import pool_name, pool_named
-from tiers import SLOW
-from waiting import DEADLINE, wait_until
-from worker_app import hold, hold_beyond_ttl, open_gate
+from support.apps.worker_app import hold, hold_beyond_ttl, open_gate
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import SLOW
 
 LIMIT = 1.0
 POOLS = [

@@ -11,18 +11,18 @@ from functools import partial
 import pytest
 from celery.exceptions import TimeLimitExceeded
 
-import ported_tasks
 from celery_singleton_lock import LockHeldError, SingletonTask
-from ported_tasks import (
+from support.apps.worker_app import open_gate
+from support.tasks import ported_tasks
+from support.tasks.ported_tasks import (
     do_once_in_a_while,
     do_stuff,
     generate_report_within,
     unlock_before_run,
     unlock_before_run_by_a,
 )
-from tiers import SLOW
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import SLOW
 
 
 @pytest.fixture

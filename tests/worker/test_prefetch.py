@@ -6,17 +6,17 @@ import re
 
 import pytest
 
-from broker_tasks import tasks
-from tiers import IN_CI, SLOW, for_each, row
+from support.apps.worker_app import open_gate
+from support.tasks.broker_tasks import tasks
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import IN_CI, SLOW, for_each, row
+from support.worker.worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
 from timeline import overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
-from worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
 
 #: Each version of Celery is tested with another RabbitMQ.
 pytestmark = pytest.mark.by_version
 
-SETTINGS = {"include": ["broker_tasks"], **NO_REMOTE_CONTROL}
+SETTINGS = {"include": ["support.tasks.broker_tasks"], **NO_REMOTE_CONTROL}
 
 
 @pytest.mark.parametrize(

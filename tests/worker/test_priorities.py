@@ -7,20 +7,19 @@ import time
 
 import pytest
 
-import line_tasks
-import rate_tasks
-from line_tasks import by_priority, within_quota
-from long_lines import most_passed, starts, wait_until_all_wait
-from operator_commands import run_command
-from released import RELEASES
-from tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.releases.released import RELEASES
+from support.tasks import line_tasks, rate_tasks
+from support.tasks.line_tasks import by_priority, within_quota
+from support.waiting import DEADLINE, wait_until
+from support.worker.long_lines import most_passed, starts, wait_until_all_wait
+from support.worker.operator_commands import run_command
+from support.worker.tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
 
 
 @pytest.fixture(scope="module")
 def fleet(request, open_fleet):
-    with open_fleet(request.param, include=["line_tasks"]) as fleet:
+    with open_fleet(request.param, include=["support.tasks.line_tasks"]) as fleet:
         fleet.start(2)
         fleet.app.tasks.update({task.name: task for task in (by_priority, within_quota)})
         # Redis serves the lowest number first, and RabbitMQ the highest.
@@ -133,7 +132,7 @@ def test_a_call_that_its_backlog_has_returned_after_a_day_has_its_priority_again
 @pytest.mark.parametrize("kind", ["redis", "direct"])
 def test_after_a_rollback_the_backlogs_of_all_priorities_are_run(new_fleet, unpacked, kind, label):
     task, patched = rate_tasks.by_priority, {"worker.backlog.stopping.RETURNED_AT_STOP": 0}
-    fleet = new_fleet(kind, include=["rate_tasks"])
+    fleet = new_fleet(kind, include=["support.tasks.rate_tasks"])
     (new,) = fleet.start(patched=patched)
     open_gate(label)
     with task.lock(label):

@@ -11,13 +11,13 @@ import pytest
 from celery import Celery
 
 from celery_singleton_lock import DuplicateTaskError, SingletonTask
-from patience import patient
 from redis_server import RedisServer
-from tiers import SLOW
-from waiting import DEADLINE
-from wiretap import wiretap
-from worker_app import hold, open_gate, run
-from worker_environment import PROGRAMS
+from support.apps.worker_app import hold, open_gate, run
+from support.patience import patient
+from support.started.wiretap import wiretap
+from support.waiting import DEADLINE
+from support.worker.tiers import SLOW
+from support.worker_environment import PROGRAMS
 
 #: In URLs that lead nowhere, or to a server that wants another one.
 PASSWORD = "s3cr3t-pw"

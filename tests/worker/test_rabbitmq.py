@@ -8,18 +8,18 @@ import celery
 import pytest
 from celery import Celery
 
-from asking import ask
-from ending_tasks import end_late
-from lock_watch import executes
-from rabbitmq_server import GivenRabbitmq
-from tiers import SLOW
+from support.apps.worker_app import die_once, hold, open_gate, run_later
+from support.asking import ask
+from support.started.rabbitmq_server import GivenRabbitmq
+from support.tasks.ending_tasks import end_late
+from support.waiting import DEADLINE, wait_until
+from support.worker.lock_watch import executes
+from support.worker.tiers import SLOW
+from support.worker.worker_fleet import NO_REMOTE_CONTROL
 from timeline import overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import die_once, hold, open_gate, run_later
-from worker_fleet import NO_REMOTE_CONTROL
 
 BACK = "was requeued:"
-SETTINGS = {"include": ["ending_tasks"], **NO_REMOTE_CONTROL}
+SETTINGS = {"include": ["support.tasks.ending_tasks"], **NO_REMOTE_CONTROL}
 
 
 @pytest.fixture

@@ -10,14 +10,14 @@ import pytest
 import redis
 from celery import chain, chord, group, states
 
-from asking import has_done_all
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
-from conflict_tasks import DUPLICATES, SHARED, step
-from conflicts import FAIL, JOIN, SKIP
-from random_canvases import DUPLICATE, RandomCanvas
-from waiting import DEADLINE, wait_until
-from worker_app import note_error
+from support.apps.worker_app import note_error
+from support.asking import has_done_all
+from support.tables.conflicts import FAIL, JOIN, SKIP
+from support.tasks.conflict_tasks import DUPLICATES, SHARED, step
+from support.waiting import DEADLINE, wait_until
+from support.worker.random_canvases import DUPLICATE, RandomCanvas
 
 POLICIES = [SKIP, FAIL, JOIN]
 #: Seconds for all; a part that never ends does not take them, for the worker is idle then.

@@ -7,12 +7,12 @@ from collections import Counter
 import pytest
 from billiard.exceptions import TimeLimitExceeded
 
-import rate_tasks as tasks
-from paced_runs import PACED, assert_rate, finish, ids, key_of, started
+from support.apps.worker_app import open_gate
+from support.tasks import rate_tasks as tasks
+from support.waiting import DEADLINE, SHORT_TTL, wait_until
+from support.worker.paced_runs import PACED, assert_rate, finish, ids, key_of, started
+from support.worker.worker_fleet import needs_quorum_queues
 from timeline import most_at_once
-from waiting import DEADLINE, SHORT_TTL, wait_until
-from worker_app import open_gate
-from worker_fleet import needs_quorum_queues
 
 slow = pytest.mark.nightly(part="slow")
 

@@ -8,10 +8,12 @@ from itertools import cycle, groupby
 import pytest
 from celery.exceptions import TaskRevokedError
 
-import rate_tasks as tasks
-from asking import command
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from paced_runs import (
+from support.apps.worker_app import add, open_gate
+from support.asking import command
+from support.tasks import rate_tasks as tasks
+from support.waiting import DEADLINE, wait_until
+from support.worker.paced_runs import (
     PACED,
     SLOTS,
     assert_rate,
@@ -24,8 +26,6 @@ from paced_runs import (
     started,
 )
 from timeline import most_at_once
-from waiting import DEADLINE, wait_until
-from worker_app import add, open_gate
 
 
 @pytest.fixture

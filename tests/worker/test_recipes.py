@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import pytest
 
-from pages import ROOT, Block, blocks
-from reader import Reader
 from redis_server import RedisServer
+from support.pages import ROOT, Block, blocks
+from support.worker.reader import Reader
 
 of_a_release = pytest.mark.nightly(part="releases")
 
@@ -19,6 +19,7 @@ HOW_TO = ROOT / "docs" / "how-to"
 #: Options have taken the place of two recipes, but people have pasted them. These never change.
 FIRST_RECIPES = ROOT / "tests" / "releases" / "fd2ca13" / "pages"
 LAST_RECIPES = ROOT / "tests" / "support" / "releases" / "recipes"
+PROGRAMS = "support.programs"
 #: With this in its app, a worker wraps all tasks.
 A_WORKFLOW_TASK = """
 @app.task(base=SingletonTask, lock_scope="workflow")
@@ -38,7 +39,9 @@ class Caller(Reader):
 
     def starts_workers(self, pool="prefork"):
         for name in WORKERS:
-            command = f"celery -A recipe_bursts worker --concurrency 2 -P {pool} -n {name}"
+            command = (
+                f"celery -A {PROGRAMS}.recipe_bursts worker --concurrency 2 -P {pool} -n {name}"
+            )
             self.does(Block("sh", command, 0, None, False))
         self.runs(f"await_workers{WORKERS}")
 
@@ -46,7 +49,7 @@ class Caller(Reader):
         """As a program of its own, and not in Django's shell, where a page's examples run."""
         self._scripts += 1
         module = f"calls_{self._scripts}"
-        text = "\n".join([f"from {of} import *", *calls])
+        text = "\n".join([f"from {PROGRAMS}.{of} import *", *calls])
         self._save(Block("python", text, 0, f"{module}.py", False))
         self._start("import", module)
 

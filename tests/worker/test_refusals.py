@@ -7,16 +7,16 @@ from collections import Counter
 
 import pytest
 
-import rerun_tasks
-from patience import patient
-from store_commands import COMMANDS
-from tiers import SLOW
-from waiting import DEADLINE, wait_until
-from worker_app import hold_in_line, open_gate, run_in_line
+from support.apps.worker_app import hold_in_line, open_gate, run_in_line
+from support.patience import patient
+from support.store_commands import COMMANDS
+from support.tasks import rerun_tasks
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import SLOW
 
 #: Rules of an ACL that take something away.
 DENIALS = [*(f"-{command}" for command in COMMANDS), "resetkeys ~singleton:{*", "resetkeys"]
-FLOWS = {"app_module": "workflow_app", "include": None}
+FLOWS = {"app_module": "support.apps.workflow_app", "include": None}
 
 
 def once(worker, consequence):
@@ -120,7 +120,12 @@ def _row(feature, *row):
     ("tasks", "start", "consequence"),
     [
         _row("debounce", {}, _debounce, "calls are not debounced"),
-        _row("interrupt", {"include": ["interrupt_tasks"]}, _interrupt, "do not interrupt"),
+        _row(
+            "interrupt",
+            {"include": ["support.tasks.interrupt_tasks"]},
+            _interrupt,
+            "do not interrupt",
+        ),
         _row("workflow", FLOWS, _run_a_workflow, "while their steps are running"),
     ],
 )

@@ -10,15 +10,15 @@ from celery import Celery
 from kombu import Queue
 from kombu.common import Broadcast
 
-from broker_tasks import tasks
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.messages.requeueing import RequeueError
-from messages import OPTIONS, Hands, parts
-from queue_kinds import route_of
 from redis_server import RedisServer
-from tiers import SLOW
+from support.apps.worker_app import open_gate
+from support.tasks.broker_tasks import tasks
+from support.tasks.queue_kinds import route_of
+from support.unit.messages import OPTIONS, Hands, parts
+from support.worker.tiers import SLOW
 from timeline import overlaps
-from worker_app import open_gate
 
 KINDS = ["classic", "quorum", "redis"]
 
@@ -117,7 +117,7 @@ def test_a_requeue_refused_during_a_memory_alarm_is_not_delivered_after_it(new_h
 
 @SLOW
 def test_a_worker_that_consumes_from_both_queues_runs_each_copy_once(new_fleet, history, label):
-    fleet = new_fleet("topic", include=["broker_tasks"])
+    fleet = new_fleet("topic", include=["support.tasks.broker_tasks"])
     (worker,) = fleet.start(concurrency=3, task_default_queue=f"{fleet.queue}-1,{fleet.queue}-2")
     route = {"queue": None, **route_of("topic", fleet.queue)}
 

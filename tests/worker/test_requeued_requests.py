@@ -8,8 +8,8 @@ from uuid import uuid4
 import pytest
 from celery import states
 
-from waiting import DEADLINE, wait_until
-from worker_app import collect, describe, hold, note_error, open_gate, run
+from support.apps.worker_app import collect, describe, hold, note_error, open_gate, run
+from support.waiting import DEADLINE, wait_until
 
 OPTIONS = {
     "parent_id": "its parent",

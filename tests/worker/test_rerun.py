@@ -12,10 +12,10 @@ from celery.exceptions import TaskRevokedError
 
 from celery_singleton_lock import DuplicateTaskError
 from celery_singleton_lock.messages.headers import GENERATION
-from rerun_tasks import effect_of, update, update_too, update_with_retry
-from tiers import ORDER, QUICK, on_pools
-from waiting import DEADLINE, wait_until
-from worker_app import collect, open_gate
+from support.apps.worker_app import collect, open_gate
+from support.tasks.rerun_tasks import effect_of, update, update_too, update_with_retry
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import ORDER, QUICK, on_pools
 
 
 @pytest.fixture

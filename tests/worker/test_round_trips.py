@@ -9,16 +9,14 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-import fault_proxy
-import limit_tasks
-import plan_tasks
-import rate_tasks
-import worker_app
-from asking import command
 from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock
-from waiting import DEADLINE, wait_until
-from wiretap import wiretap
-from worker_app import LOCK_KEYS, hold, hold_in_line, open_gate, run, run_in_line
+from support.apps import worker_app
+from support.apps.worker_app import LOCK_KEYS, hold, hold_in_line, open_gate, run, run_in_line
+from support.asking import command
+from support.started import fault_proxy
+from support.started.wiretap import wiretap
+from support.tasks import limit_tasks, plan_tasks, rate_tasks
+from support.waiting import DEADLINE, wait_until
 
 #: What a new connection sends first: redis-py's commands, which differ between versions, and ours.
 GREETING = {*fault_proxy.GREETING, "INFO"}
@@ -36,7 +34,10 @@ def warm_fleets(open_fleet):
         @cache
         def warm_fleet(pool):
             slots = 1 if pool == "solo" else 2
-            settings = {"include": ["limit_tasks", "plan_tasks"], "singleton_lock_ttl": 3600}
+            settings = {
+                "include": ["support.tasks.limit_tasks", "support.tasks.plan_tasks"],
+                "singleton_lock_ttl": 3600,
+            }
             fleet = stack.enter_context(open_fleet(own_lock_server=True, **settings))
             fleet.start(pool=pool, concurrency=slots)
             labels = [uuid4().hex for _ in range(slots)]

@@ -14,11 +14,11 @@ from uuid import uuid4
 import celery
 import pytest
 
-import twin_tasks as tasks
 from celery_singleton_lock import DuplicateTaskError
-from tiers import IN_CI, QUICK, SLOW, row
-from twin_tasks import seen
-from waiting import DEADLINE, wait_until
+from support.tasks import twin_tasks as tasks
+from support.tasks.twin_tasks import seen
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import IN_CI, QUICK, SLOW, row
 
 pytestmark = pytest.mark.by_version
 
@@ -74,7 +74,9 @@ def fleet_on(open_fleet):
                 "patched": {"worker.waiting.overflow.LONGEST_LINE": 2},
                 "task_protocol": protocol,
             }
-            fleet = stack.enter_context(open_fleet(kind, True, include=["twin_tasks"], **settings))
+            fleet = stack.enter_context(
+                open_fleet(kind, True, include=["support.tasks.twin_tasks"], **settings)
+            )
             fleet.start(concurrency=3)
             in_fleet(fleet, tasks.skipping)  # so that it can be paused by its name
             return fleet

@@ -19,13 +19,7 @@ from celery_singleton_lock import (
     lock_released,
 )
 from celery_singleton_lock.messages.headers import HEADER
-from ending_tasks import end_rarely
-from hearing import hearing
-from held_messages import pass_on
-from tiers import ORDER, QUICK
-from timeline import overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import (
+from support.apps.worker_app import (
     add,
     hold,
     leave_slowly,
@@ -40,6 +34,12 @@ from worker_app import (
     ship,
     sort_and_retry,
 )
+from support.hearing import hearing
+from support.tasks.ending_tasks import end_rarely
+from support.tasks.held_messages import pass_on
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import ORDER, QUICK
+from timeline import overlaps
 
 
 def deliver(task, *args, **request):

@@ -12,18 +12,20 @@ from celery import group, states
 from celery.exceptions import TaskRevokedError
 from kombu.exceptions import OperationalError
 
-from asking import command
 from celery_singleton_lock import DuplicateTaskError, LockHeldError
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant
 from celery_singleton_lock.locking.stores.redis import RENEW
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.publishing.reservations import reserved_key
-from fault_proxy import FaultProxy
-from held_messages import held_queue, pass_on
-from patience import patient
 from redis_server import RedisServer
-from scope_tasks import (
+from support.apps.worker_app import LOCK_KEYS, open_gate
+from support.asking import command
+from support.patience import patient
+from support.started.fault_proxy import FaultProxy
+from support.started.wiretap import wiretap
+from support.tasks.held_messages import held_queue, pass_on
+from support.tasks.scope_tasks import (
     REFUSE_ONCE,
     bound_to,
     hold_once,
@@ -38,10 +40,8 @@ from scope_tasks import (
     retry_one_ahead,
     return_at_once,
 )
-from tiers import QUICK, SLOW
-from waiting import DEADLINE, wait_until
-from wiretap import wiretap
-from worker_app import LOCK_KEYS, open_gate
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import QUICK, SLOW
 
 
 def key_of(task, label):

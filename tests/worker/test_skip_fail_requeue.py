@@ -7,10 +7,7 @@ from celery import states
 from celery.exceptions import TaskRevokedError
 
 from celery_singleton_lock import DuplicateTaskError, LockHeldError
-from tiers import QUICK
-from timeline import overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import (
+from support.apps.worker_app import (
     hold,
     note_error,
     open_gate,
@@ -18,6 +15,9 @@ from worker_app import (
     run_or_fail,
     run_or_fail_if_urgent,
 )
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import QUICK
+from timeline import overlaps
 
 
 @pytest.fixture

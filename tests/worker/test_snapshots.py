@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from held_messages import held_queue, pass_on
-from patience import patient
 from redis_server import RedisServer
-from scope_tasks import bound_to, hold_once_in_line, return_at_once
-from tiers import SLOW
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.patience import patient
+from support.tasks.held_messages import held_queue, pass_on
+from support.tasks.scope_tasks import bound_to, hold_once_in_line, return_at_once
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import SLOW
 
 
 @pytest.fixture(scope="module")

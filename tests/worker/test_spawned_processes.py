@@ -13,10 +13,10 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.multiprocess import MultiProcessCollector
 
 from celery_singleton_lock import lock
-from local_nodes import LocalWorker, close_app
 from redis_server import RedisServer
-from tiers import IN_CI, SLOW, row
-from waiting import DEADLINE, LOCK_TTL, wait_until
+from support.waiting import DEADLINE, LOCK_TTL, wait_until
+from support.worker.local_nodes import LocalWorker, close_app
+from support.worker.tiers import IN_CI, SLOW, row
 
 pytestmark = pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery can spawn since 5.7")
 

@@ -15,12 +15,19 @@ from functools import partial
 import kombu
 import pytest
 
-import sqs_tasks
 from celery_singleton_lock import DeliveryLimitError, Locks
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from sqs_tasks import describe_message, fail_at_gate, hold_one_of_six, leave_to_sqs
-from waiting import DEADLINE, wait_until
-from worker_app import add, hold_in_line, hold_late, open_gate, run_in_line, run_in_line_late
+from support.apps.worker_app import (
+    add,
+    hold_in_line,
+    hold_late,
+    open_gate,
+    run_in_line,
+    run_in_line_late,
+)
+from support.tasks import sqs_tasks
+from support.tasks.sqs_tasks import describe_message, fail_at_gate, hold_one_of_six, leave_to_sqs
+from support.waiting import DEADLINE, wait_until
 
 EXTEND = "ChangeMessageVisibilityBatch"
 #: A visibility timeout that a test can outwait, and that a busy machine can keep.
@@ -34,7 +41,7 @@ def start(sqs, start_worker, new_app):
     def start(queue, pool="prefork", **options):
         settings = sqs.settings(queue, **options)
         worker, sender = (
-            start_worker(include=["sqs_tasks"], pool=pool, **settings),
+            start_worker(include=["support.tasks.sqs_tasks"], pool=pool, **settings),
             new_app(**settings),
         )
 
@@ -100,7 +107,7 @@ def test_a_worker_that_stops_polling_extends_every_message_that_it_has_received(
     labels = [label, *(new_label() for _ in range(3))]
     for name in labels:
         new_app(**settings).send_task(fail_at_gate.name, [name])
-    start_worker(include=["sqs_tasks"], pool=pool, concurrency=1, **settings)
+    start_worker(include=["support.tasks.sqs_tasks"], pool=pool, concurrency=1, **settings)
 
     wait_until(lambda: sqs.requests(label)[EXTEND] >= 5, "the timeout would have ended")
     for name in labels:
@@ -220,7 +227,7 @@ def test_a_redelivered_run_is_republished_although_no_slot_is_free(
     while received < 3:  # as by a worker that was killed
         received += len(sqs.client.receive_message(QueueUrl=sqs.url(label)).get("Messages", ()))
     send()
-    start_worker(include=["sqs_tasks"], concurrency=1, **settings)
+    start_worker(include=["support.tasks.sqs_tasks"], concurrency=1, **settings)
     history.wait_for_starts(label)
 
     sqs.end_visibility_timeout(label)

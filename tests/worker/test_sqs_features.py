@@ -10,15 +10,13 @@ from uuid import uuid4
 import pytest
 from celery import chord, group, uuid
 
-import line_tasks
-import rate_tasks
-import rerun_tasks
-import worker_app
-from flows import FLOWS, outcome, tasks_of
-from paced_runs import SLOTS, assert_rate, drain, finish, key_of, started
+from support.apps import worker_app
+from support.apps.worker_app import open_gate
+from support.tasks import line_tasks, rate_tasks, rerun_tasks
+from support.waiting import DEADLINE, wait_until
+from support.worker.flows import FLOWS, outcome, tasks_of
+from support.worker.paced_runs import SLOTS, assert_rate, drain, finish, key_of, started
 from timeline import longest_standstill, most_at_once, overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
 
 
 def of_caller(sqs, queue):
@@ -50,7 +48,11 @@ def suffix(request):
 
 @pytest.fixture(scope="module")
 def shared(open_fleet, sqs, suffix):
-    include = ["rate_tasks", "rerun_tasks", "interrupt_tasks"]
+    include = [
+        "support.tasks.rate_tasks",
+        "support.tasks.rerun_tasks",
+        "support.tasks.interrupt_tasks",
+    ]
     with open_fleet(**of_caller(sqs, uuid4().hex + suffix), include=include) as fleet:
         start_two(fleet, sqs)
         yield fleet
@@ -210,7 +212,7 @@ def test_only_the_newest_call_of_a_debounced_burst_runs(fleet, history, label):
 
 
 def test_a_newer_call_interrupts_the_running_one(fleet, history, label):
-    from interrupt_tasks import noted, render
+    from support.tasks.interrupt_tasks import noted, render
 
     calls = []
     for _ in range(3):
@@ -238,7 +240,9 @@ def test_each_call_of_a_long_line_runs_once(
     sqs, new_fleet, history, label, given, ending, timeout, patched
 ):
     queue, count = sqs.create(label + ending, timeout, max_receives=3), given.in_line_on_sqs
-    fleet = new_fleet(**of_caller(sqs, queue), include=["line_tasks"], patched=patched)
+    fleet = new_fleet(
+        **of_caller(sqs, queue), include=["support.tasks.line_tasks"], patched=patched
+    )
     start_two(fleet, sqs)
 
     began = time.monotonic()

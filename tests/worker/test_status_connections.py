@@ -13,8 +13,8 @@ from celery import Celery
 from celery_singleton_lock import lock, locks
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.worker.backlog.survey import _FREE_BROKERS
-from fault_proxy import FaultProxy
-from patience import patient
+from support.patience import patient
+from support.started.fault_proxy import FaultProxy
 
 pytestmark = pytest.mark.by_version
 

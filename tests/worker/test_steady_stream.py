@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate, run_later, stream_skip, stream_wait
+from support.apps.worker_app import open_gate, run_later, stream_skip, stream_wait
+from support.waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.nightly(part="order")
 

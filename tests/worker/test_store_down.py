@@ -7,10 +7,10 @@ import signal
 import celery
 import pytest
 
-from patience import patient
-from tiers import SLOW
-from waiting import DEADLINE, wait_until
-from worker_app import run, run_late
+from support.apps.worker_app import run, run_late
+from support.patience import patient
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import SLOW
 
 OUTAGE_WARNING = "Until it recovers, tasks are requeued"
 

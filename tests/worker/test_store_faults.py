@@ -13,16 +13,16 @@ import celery
 import pytest
 import redis
 
-import worker_app
 from celery_singleton_lock.app.hangs import PROBE_INTERVAL
 from celery_singleton_lock.messages.headers import RESERVED
-from fault_proxy import FaultProxy
 from redis_server import RedisServer
-from scope_tasks import hold_once
-from tiers import SLOW
+from support.apps import worker_app
+from support.apps.worker_app import add, hold, hold_with_short_ttl, open_gate, run, run_late
+from support.started.fault_proxy import FaultProxy
+from support.tasks.scope_tasks import hold_once
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import SLOW
 from timeline import overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import add, hold, hold_with_short_ttl, open_gate, run, run_late
 
 OUTAGE_WARNING = "Until it recovers, tasks are requeued"
 PROCESSES = 2

@@ -15,12 +15,12 @@ from types import SimpleNamespace
 import pytest
 from celery import chord, states
 
-from asking import command
-from long_lines import runs_other_tasks
-from released import releases_with
-from takeover_tasks import PERIOD, STARTS, define
-from waiting import DEADLINE, SHORT_TTL, wait_until
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.asking import command
+from support.releases.released import releases_with
+from support.tasks.takeover_tasks import PERIOD, STARTS, define
+from support.waiting import DEADLINE, SHORT_TTL, wait_until
+from support.worker.long_lines import runs_other_tasks
 
 nightly = pytest.mark.nightly(part="releases")
 #: Seconds in which a run would start or be interrupted, if it was going to.
@@ -43,7 +43,7 @@ def it(request, new_fleet, unpacked):
     """A fleet, its tasks, and the queues ``first`` and ``second``."""
     release, way = request.param
     patched = {"worker.backlog.stopping.RETURNED_AT_STOP": 0}  # so a stop leaves the backlog
-    fleet = new_fleet(include=["takeover_tasks"], patched=patched, concurrency=3)
+    fleet = new_fleet(include=["support.tasks.takeover_tasks"], patched=patched, concurrency=3)
     queues = [fleet.queue, f"{fleet.queue}-second"]
     packages = [unpacked[release], None][:: 1 if way == "upgrade" else -1]
     fleet.workers += [

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from celery_singleton_lock import locks
-from paused_tasks import BY_POLICY, LOCK_NAME, one_of_three, pause_and_retry, reserved
-from tiers import QUICK
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate, run_or_fail
+from support.apps.worker_app import open_gate, run_or_fail
+from support.tasks.paused_tasks import BY_POLICY, LOCK_NAME, one_of_three, pause_and_retry, reserved
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import QUICK
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_a_paused_task_waits_through_a_restart_and_then_all_runs_start(
         )
 
     # Given a pause that a retry and a reserved run have run into
-    worker, results = start_worker(include=["paused_tasks"]), {}
+    worker, results = start_worker(include=["support.tasks.paused_tasks"]), {}
     call(pause_and_retry)
     call(reserved)
 

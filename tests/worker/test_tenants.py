@@ -14,11 +14,11 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from pages import ROOT, blocks
-from servers import missing
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
-from worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
+from support.apps.worker_app import open_gate
+from support.pages import ROOT, blocks
+from support.servers import missing
+from support.waiting import DEADLINE, wait_until
+from support.worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
 
 pytestmark = pytest.mark.nightly(part="tenants")
 TENANTS = ["acme", "globex", "public"]
@@ -51,14 +51,14 @@ def fleet(open_fleet, postgres_socket):
     settings = {"postgres_socket": postgres_socket, "singleton_lock_headers": "_schema_name"}
     with open_fleet(own_lock_server=True, **settings) as fleet:
         in_site(fleet, "create", *TENANTS[:2])
-        fleet.start(2, app_module="tenant_site.celery", concurrency=3)
+        fleet.start(2, app_module="support.apps.tenant_site.celery", concurrency=3)
         yield fleet
 
 
 def in_site(fleet, *words):
     """Run the site as a program, because this process may have other settings for Django."""
     ours = {ENVIRONMENT_VARIABLE: json.dumps(fleet.settings), "PYTHONPATH": ":".join(PYTHON_PATH)}
-    command = [sys.executable, "-m", "tenant_site.celery", *words]
+    command = [sys.executable, "-m", "support.apps.tenant_site.celery", *words]
     options = {"env": os.environ | ours, "text": True, "timeout": DEADLINE}
     return subprocess.check_output(command, cwd=PYTHON_PATH[0], **options).split()
 

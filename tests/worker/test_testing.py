@@ -18,8 +18,8 @@ from celery_singleton_lock.testing import (
     settings,
     store_away,
 )
-from embedded_worker import embedded_worker
-from waiting import DEADLINE, wait_until
+from support.waiting import DEADLINE, wait_until
+from support.worker.embedded_worker import embedded_worker
 
 pytestmark = pytest.mark.quick
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from patience import patient
-from token_provider import OPTION, VARIABLE, accept_only
-from waiting import DEADLINE, wait_until
-from worker_app import hold_in_line, open_gate, run_in_line
+from support.apps.worker_app import hold_in_line, open_gate, run_in_line
+from support.patience import patient
+from support.tasks.token_provider import OPTION, VARIABLE, accept_only
+from support.waiting import DEADLINE, wait_until
 
 
 def test_runs_wait_until_the_token_service_is_back(
@@ -33,6 +33,6 @@ def test_runs_wait_until_the_token_service_is_back(
     open_gate(held)
 
     assert [result.get(timeout=DEADLINE) for result in results[:2]] == [held, held]
-    assert "token_provider.Tokens raised FileNotFoundError" in worker.logs()
+    assert "support.tasks.token_provider.Tokens raised FileNotFoundError" in worker.logs()
     assert "t0ken" not in worker.logs()
     assert "Traceback" not in worker.logs()

@@ -9,13 +9,8 @@ import time
 import pytest
 from celery import states
 
-from asking import command
 from celery_singleton_lock import LockHeldError
-from lock_watch import LockWatch
-from tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
-from timeline import overlaps
-from waiting import DEADLINE, wait_until
-from worker_app import (
+from support.apps.worker_app import (
     hold,
     hold_in_line,
     hold_in_line_with_short_ttl,
@@ -24,6 +19,11 @@ from worker_app import (
     run_in_line_late,
     wait_a_second,
 )
+from support.asking import command
+from support.waiting import DEADLINE, wait_until
+from support.worker.lock_watch import LockWatch
+from support.worker.tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
+from timeline import overlaps
 
 
 def stands_in_line(log, result):

@@ -8,14 +8,14 @@ from functools import partial
 
 import pytest
 
-from asking import command
-from flows import FLOWS, outcome, tasks_of, wait_until_free
-from held_messages import held_queue
-from safe_kills import main_of, suspended
-from tiers import IN_CI, SLOW, for_each
+from support.apps.worker_app import open_gate
+from support.asking import command
+from support.tasks.held_messages import held_queue
+from support.waiting import DEADLINE, wait_until
+from support.worker.flows import FLOWS, outcome, tasks_of, wait_until_free
+from support.worker.safe_kills import main_of, suspended
+from support.worker.tiers import IN_CI, SLOW, for_each
 from timeline import most_at_once
-from waiting import DEADLINE, wait_until
-from worker_app import open_gate
 
 pytestmark = pytest.mark.by_version
 

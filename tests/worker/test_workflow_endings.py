@@ -13,11 +13,11 @@ from uuid import uuid4
 import celery
 import pytest
 
-from asking import ask, command
-from shape_tasks import ENDINGS, first, shaped, shapes, step, victim, with_errbacks
-from shape_tasks import notes as notes_of
-from shaped_workflows import SHAPED, left_in_store, send
-from waiting import DEADLINE, SHORT_TTL, wait_until
+from support.asking import ask, command
+from support.tasks.shape_tasks import ENDINGS, first, shaped, shapes, step, victim, with_errbacks
+from support.tasks.shape_tasks import notes as notes_of
+from support.waiting import DEADLINE, SHORT_TTL, wait_until
+from support.worker.shaped_workflows import SHAPED, left_in_store, send
 
 SLOW = pytest.mark.nightly(part="slow")
 

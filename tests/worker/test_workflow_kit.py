@@ -17,9 +17,9 @@ from celery_singleton_lock.testing import (
     lose,
     store_away,
 )
-from embedded_worker import embedded_worker
-from hearing import hearing
-from waiting import DEADLINE, wait_until
+from support.hearing import hearing
+from support.waiting import DEADLINE, wait_until
+from support.worker.embedded_worker import embedded_worker
 
 pytestmark = pytest.mark.by_version
 

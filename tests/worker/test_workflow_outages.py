@@ -8,8 +8,14 @@ from functools import partial
 import pytest
 from celery import group
 
-from fleets import ClusterFleet, SentinelFleet
-from flows import (
+from redis_server import RedisServer
+from support.apps.worker_app import open_gate
+from support.patience import patient
+from support.releases.released import RELEASES
+from support.started.fleets import ClusterFleet, SentinelFleet
+from support.tasks.held_messages import held_queue
+from support.waiting import DEADLINE, SHORT_TTL, wait_until
+from support.worker.flows import (
     FLOWS,
     holders,
     key_of,
@@ -18,15 +24,9 @@ from flows import (
     wait_for_steps,
     wait_until_free,
 )
-from held_messages import held_queue
-from long_lines import wait_until_all_wait
-from patience import patient
-from redis_server import RedisServer
-from released import RELEASES
-from safe_kills import is_alive
+from support.worker.long_lines import wait_until_all_wait
+from support.worker.safe_kills import is_alive
 from timeline import most_at_once
-from waiting import DEADLINE, SHORT_TTL, wait_until
-from worker_app import open_gate
 
 STEPS = ["plain", "plain_late", "locked", "locked_late"]
 SLOW = pytest.mark.nightly(part="slow")

@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 from celery import group
 
-from asking import command
 from celery_singleton_lock.inspection.descriptions import short
-from flows import (
+from support.apps.worker_app import open_gate
+from support.apps.workflow_app import SECONDS
+from support.asking import command
+from support.waiting import wait_until
+from support.worker.flows import (
     FLOWS,
     holders,
     key_of,
@@ -17,12 +20,9 @@ from flows import (
     wait_for_steps,
     wait_until_free,
 )
-from long_lines import wait_until_all_wait
-from operator_commands import run_command
+from support.worker.long_lines import wait_until_all_wait
+from support.worker.operator_commands import run_command
 from timeline import most_at_once
-from waiting import wait_until
-from worker_app import open_gate
-from workflow_app import SECONDS
 
 SLOTS = 4
 

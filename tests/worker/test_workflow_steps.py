@@ -9,16 +9,16 @@ from uuid import uuid4
 import pytest
 from celery import chain, chord, group, signature
 
-import shape_tasks as tasks
-from asking import command
 from celery_singleton_lock.features.workflow.header import MOST_NESTED
-from flows import outcome
-from shape_tasks import GATED, first, publish, step
-from shape_tasks import notes as notes_of
-from shaped_workflows import SHAPED, holders, send, wait_for_note, wait_until_free
-from waiting import SHORT_TTL, wait_until
-from wiretap import wiretap
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.asking import command
+from support.started.wiretap import wiretap
+from support.tasks import shape_tasks as tasks
+from support.tasks.shape_tasks import GATED, first, publish, step
+from support.tasks.shape_tasks import notes as notes_of
+from support.waiting import SHORT_TTL, wait_until
+from support.worker.flows import outcome
+from support.worker.shaped_workflows import SHAPED, holders, send, wait_for_note, wait_until_free
 
 pytestmark = pytest.mark.by_version
 
@@ -311,7 +311,7 @@ def test_a_plain_task_keeps_its_own_hooks(fleet, label, name, is_step):
 
 @pytest.mark.parametrize("is_used", [False, pytest.param(True, marks=SLOW)])
 def test_only_an_app_with_a_workflow_task_has_wrapped_tasks_and_receivers(new_fleet, is_used):
-    fleet = new_fleet(app_module="workflow_app", has_no_workflows=not is_used)
+    fleet = new_fleet(app_module="support.apps.workflow_app", has_no_workflows=not is_used)
     fleet.start(concurrency=1)
 
     (report,) = fleet.send("report_wrapping")

@@ -8,10 +8,11 @@ from itertools import product
 import pytest
 from celery import group
 
-from asking import command
 from celery_singleton_lock.locking.keys import sibling_key
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from flows import (
+from support.asking import command
+from support.waiting import DEADLINE, SHORT_TTL, wait_until
+from support.worker.flows import (
     FLOWS,
     assert_held_for,
     outcome,
@@ -19,10 +20,9 @@ from flows import (
     wait_for_steps,
     wait_until_free,
 )
-from long_lines import parked_on, wait_until_all_wait
-from safe_kills import main_of, suspended
-from waiting import DEADLINE, SHORT_TTL, wait_until
-from worker_fleet import needs_quorum_queues
+from support.worker.long_lines import parked_on, wait_until_all_wait
+from support.worker.safe_kills import main_of, suspended
+from support.worker.worker_fleet import needs_quorum_queues
 
 #: ``lock_reservation_ttl`` of the task ``impatient``.
 PATIENCE = SHORT_TTL

@@ -12,7 +12,7 @@ from pathlib import Path
 from celery import Celery
 from celery.signals import task_prerun
 
-from worker_environment import ENVIRONMENT_VARIABLE
+from support.worker_environment import ENVIRONMENT_VARIABLE
 
 app = Celery("guest_app", changes=json.loads(os.environ[ENVIRONMENT_VARIABLE]))
 

@@ -13,9 +13,9 @@ from flask import Flask, current_app
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.django import DjangoSingletonTask
-from worker_app import ENVIRONMENT_VARIABLE, _recorded, _wait_at_gate
+from support.apps.worker_app import ENVIRONMENT_VARIABLE, _recorded, _wait_at_gate
 
-os.environ["DJANGO_SETTINGS_MODULE"] = "django_settings"  # as the manage.py of a project does
+os.environ["DJANGO_SETTINGS_MODULE"] = "support.django_settings"  # as a manage.py does
 
 
 class MixingApp(Celery):
@@ -84,7 +84,7 @@ class MarkingRequest(Request):
         self._request_dict["is_marked"] = True
 
 
-@app.task(bind=True, Request="mixing_app:MarkingRequest")
+@app.task(bind=True, Request=f"{__name__}:MarkingRequest")
 def own_request(self, label):
     assert self.request.is_marked
     return _hold(self, label)

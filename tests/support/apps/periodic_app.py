@@ -14,7 +14,7 @@ from celery.signals import beat_init
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.messages import delivery
-from worker_environment import ENVIRONMENT_VARIABLE
+from support.worker_environment import ENVIRONMENT_VARIABLE
 
 app = Celery("periodic_app")
 app.conf.update(json.loads(os.environ[ENVIRONMENT_VARIABLE]))

@@ -6,7 +6,7 @@ import time
 from functools import partial
 
 from celery_singleton_lock import SingletonTask
-from worker_app import new_app
+from support.apps.worker_app import new_app
 
 LONG = 600.0
 

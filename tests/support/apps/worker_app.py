@@ -26,13 +26,14 @@ from celery.signals import task_prerun
 from celery.worker.request import Request
 
 from celery_singleton_lock import Conflict, SingletonTask
-from dying import kill_own_process
-from held_messages import held_queue
-from history import KEPT_FOR, History, Run
-from old_hangs import prevent_old_hangs
-from queue_kinds import queues_of
-from waiting import DEADLINE, SHORT_TTL
-from worker_environment import ENVIRONMENT_VARIABLE
+from support.apps.short_names import ShortNamesApp
+from support.tasks.dying import kill_own_process
+from support.tasks.held_messages import held_queue
+from support.tasks.history import KEPT_FOR, History, Run
+from support.tasks.old_hangs import prevent_old_hangs
+from support.tasks.queue_kinds import queues_of
+from support.waiting import DEADLINE, SHORT_TTL
+from support.worker_environment import ENVIRONMENT_VARIABLE
 
 #: What all lock keys of these tasks match, and nobody else's.
 LOCK_KEYS = "singleton:{*}:1:worker_app.*"
@@ -54,7 +55,8 @@ def new_app(name: str, **options: Any) -> Celery:
       ``{"worker.waiting.parking.MOST_PARKED": 10}``.
     """
     settings = json.loads(os.environ.get(ENVIRONMENT_VARIABLE, "{}"))
-    app = Celery(name, backend="cache+memory://", **options)  # "join" needs one, also at collection
+    # "join" needs a result backend, also at collection.
+    app = ShortNamesApp(name, backend="cache+memory://", **options)
     app.conf.update(settings)
     if "broker_kind" in settings:
         app.conf.task_queues = queues_of(settings["broker_kind"], settings["broker_name"])

@@ -22,9 +22,9 @@ from celery import Celery, Task, signals
 import celery_singleton_lock
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.signals import lease_lost, lock_acquired, lock_refused, lock_released
-from history import Run
-from waiting import SHORT_TTL
-from worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history, new_app
+from support.apps.worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history, new_app
+from support.tasks.history import Run
+from support.waiting import SHORT_TTL
 
 #: ``lock_min_hold_from_start``, the period of ``lock_rate``, and a back-off.
 SECONDS = 1.5

@@ -16,7 +16,7 @@ from celery import Celery
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
-from messages import Hands
+from support.unit.messages import Hands
 
 
 class BoxOffice:

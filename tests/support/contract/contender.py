@@ -8,7 +8,7 @@ from multiprocessing.synchronize import Barrier
 
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 #: When the lock was held, in ns of a clock that all processes share, and its fencing token.
 Held = tuple[int, int, int]

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 from celery_singleton_lock.locking.store_lease import StoreLease, new_owner_token
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
-from patience import have_the_line_live_long
-from waiting import DEADLINE
+from support.patience import have_the_line_live_long
+from support.waiting import DEADLINE
 
 TTL = 60.0
 #: Seconds until what still waits is stuck, and killed.

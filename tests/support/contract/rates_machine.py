@@ -25,7 +25,7 @@ from celery_singleton_lock.locking.stores.base import (
 )
 from celery_singleton_lock.locking.stores.limits import KINDS, Override, kind_of
 from celery_singleton_lock.locking.stores.terms import PLAIN, UNLIMITED, Rate, Terms
-from seats_machine import BEAT, KEY, LONG, SHORT, TICK, anybody, flags, one_of
+from support.contract.seats_machine import BEAT, KEY, LONG, SHORT, TICK, anybody, flags, one_of
 
 FAST, SLOW, ONE = Rate(2, SHORT), Rate(3, LONG), Rate(1, SHORT)
 

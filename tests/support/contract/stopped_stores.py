@@ -13,8 +13,8 @@ from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import LockStore
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from fake_clock import FakeClock
-from stopped_time import StoppedTime
+from support.contract.stopped_time import StoppedTime
+from support.fake_clock import FakeClock
 
 
 @pytest.fixture(params=["memory", "redis"])

@@ -6,8 +6,8 @@ import json
 from functools import cache
 from hashlib import sha1
 
-from fake_clock import FakeClock
-from patience import change_script_calls
+from support.fake_clock import FakeClock
+from support.patience import change_script_calls
 
 #: Comes before each script. The time is its last argument, and "expiries" says when keys expire.
 #: Their real ttl is a day: it only shows whether a key still has an expiry.

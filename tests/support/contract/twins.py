@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from seats_machine import KEY
+from support.contract.seats_machine import KEY
 
 
 class OrderedAsRedis(MemoryStore):

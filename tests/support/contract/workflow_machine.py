@@ -27,8 +27,8 @@ from celery_singleton_lock.locking.stores.workflows import (
     Workflow,
     execution_name,
 )
-from seats_machine import BEAT, KEY, TICK, anybody, flags, one_of
-from twins import Twins
+from support.contract.seats_machine import BEAT, KEY, TICK, anybody, flags, one_of
+from support.contract.twins import Twins
 
 #: Seconds. None is a multiple of a beat, so nothing expires just now.
 TTL, PATIENCE, COUNTDOWN = 1.0, 3.0, 2.0

@@ -6,7 +6,7 @@ import ast
 from pathlib import Path
 from typing import Any
 
-from pages import ROOT, blocks
+from support.pages import ROOT, blocks
 
 _GUIDES = ROOT / "docs" / "how-to"
 _ORDERS = _GUIDES / "orders-and-webhooks.md"

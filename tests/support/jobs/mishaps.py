@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from celery import states
 
 from celery_singleton_lock import locks
-from waiting import wait_until
+from support.waiting import wait_until
 
 SLOTS = 7
 #: Seconds for which Redis is down.

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 from typing import NamedTuple
 
-from pages import ROOT, blocks
+from support.pages import ROOT, blocks
 
 GUIDE = ROOT / "docs" / "how-to" / "periodic-tasks.md"
 

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from celery import Celery
 from celery.states import READY_STATES
 
-from local_nodes import LocalWorker, LocalWorkerNode, close_app
-from patience import patient
-from periodic import INTERVAL, RETRY_DELAY, Body, Site, Tick
 from redis_server import RedisServer
-from waiting import wait_until
+from support.jobs.periodic import INTERVAL, RETRY_DELAY, Body, Site, Tick
+from support.patience import patient
+from support.waiting import wait_until
+from support.worker.local_nodes import LocalWorker, LocalWorkerNode, close_app
 
 #: Seconds between two ticks.
 SECONDS = 3
@@ -135,7 +135,9 @@ class RealSite(Site):
         return [Tick(*json.loads(tick)) for tick in self._database.lrange("sent", 0, -1)]
 
     def _start(self, kind, settings, **options):
-        process = kind(self._new_folder(), settings, app_module="periodic_app", **options)
+        process = kind(
+            self._new_folder(), settings, app_module="support.apps.periodic_app", **options
+        )
         self._stack.callback(process.teardown)
         self._nodes.append(LocalWorkerNode(process, self._app))
         return process

@@ -8,13 +8,13 @@ from queue import Queue
 from threading import Thread, current_thread
 from unittest.mock import patch
 
-from box_office import BoxOffice
 from celery_singleton_lock import StoreError
 from celery_singleton_lock.messages.delivery import new_message_id
 from celery_singleton_lock.messages.headers import HEADER
-from periodic import INTERVAL, RETRY_DELAY, Body, Site, Tick
-from scope_fleet import dies
-from waiting import DEADLINE
+from support.contract.box_office import BoxOffice
+from support.contract.scope_fleet import dies
+from support.jobs.periodic import INTERVAL, RETRY_DELAY, Body, Site, Tick
+from support.waiting import DEADLINE
 
 #: Steps of the simulation in one interval.
 STEPS = 20

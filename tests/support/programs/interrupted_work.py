@@ -34,15 +34,15 @@ from traceback import walk_stack
 
 from celery import Celery, Task
 
-sys.path += [str(Path(__file__).parents[1]), str(Path(__file__).parents[1] / "tasks")]
+sys.path += [str(Path(__file__).parents[2])]
 
-import handed_out
 from celery_singleton_lock import LeaseLostError, SingletonTask
 from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.body.work import find_wait
 from celery_singleton_lock.callers.results import Interrupted
-from waiting import wait_until
+from support.tasks import handed_out
+from support.waiting import wait_until
 
 app = Celery(set_as_current=False)
 app.conf.singleton_store_url = "memory://"

@@ -8,8 +8,8 @@ import sys
 
 answers, sys.stdout = sys.stdout, sys.stderr  # modules may print
 
-from callers import Caller  # noqa: E402
-from worker_app import app  # noqa: E402
+from support.apps.worker_app import app  # noqa: E402
+from support.tasks.callers import Caller  # noqa: E402
 
 caller = Caller(app)
 for line in sys.stdin:

@@ -16,11 +16,11 @@ import redis
 import shop
 from celery import chord, current_task, group
 
-import waiting
-from asking import ask
 from celery_singleton_lock import LockHeldError, lock, locks
 from celery_singleton_lock.signals import lock_refused
-from waiting import DEADLINE
+from support import waiting
+from support.asking import ask
+from support.waiting import DEADLINE
 
 #: Gives up before the test kills the caller, so that a failure says what it has waited for.
 wait_until = partial(waiting.wait_until, timeout=DEADLINE * 0.75)

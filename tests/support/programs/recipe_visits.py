@@ -14,7 +14,7 @@ from on_call import app
 
 from celery_singleton_lock import lock, locks
 from celery_singleton_lock.manual_lock import acquire_as_run
-from waiting import LOCK_TTL
+from support.waiting import LOCK_TTL
 
 PATH = "/admin/locks/"
 os.environ.update(ON_CALL_PASSWORD="staff")

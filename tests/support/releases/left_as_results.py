@@ -24,7 +24,7 @@ from celery_singleton_lock import (
     SingletonTask,
     StoreError,
 )
-from released import imported
+from support.releases.released import imported
 
 LOST = "The lease ended while its run was still going on: another run may have the lock now"
 HOLDER = Holder("its id", "celery@there", 7, 1_700_000_000.5, 42, "held", 30.5)

@@ -22,13 +22,13 @@ from celery.exceptions import Ignore
 from click.testing import CliRunner
 from kombu.transport.memory import Channel
 
-import released
 from celery_singleton_lock import SingletonTask, locks
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.messages.headers import HEADER, Waiting
-from released import imported
-from steady import steady
-from waiting import DEADLINE, wait_until
+from support.releases import released
+from support.releases.released import imported
+from support.releases.steady import steady
+from support.waiting import DEADLINE, wait_until
 
 #: Nobody consumes from it.
 ELSEWHERE = {"queue": "elsewhere"}

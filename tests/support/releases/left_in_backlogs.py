@@ -20,13 +20,13 @@ import redis
 from amqp import Channel
 from celery import Celery
 
-import released
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker import backlog as backlogs
 from celery_singleton_lock.worker.backlog import rabbitmq
 from celery_singleton_lock.worker.brokers.base import Backlog, Call
-from left_in_redis import LOCK, read_keys
-from steady import S, steady
+from support.releases import released
+from support.releases.left_in_redis import LOCK, read_keys
+from support.releases.steady import S, steady
 
 BACKLOG = Backlog("orders", LOCK)
 #: Task id → its place in line. They arrive in this order, and the places differ in length.

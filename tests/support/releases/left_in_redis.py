@@ -28,8 +28,8 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
     Reserved,
 )
-from released import imported
-from steady import at, steady
+from support.releases.released import imported
+from support.releases.steady import at, steady
 
 if imported().has_overrides:
     from celery_singleton_lock.locking.stores.limits import Override

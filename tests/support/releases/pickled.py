@@ -1,7 +1,6 @@
 """What programs pickle, in caches and result backends.
 
-``python tests/support/releases/pickled.py`` prints a line for each: its
-class, and the pickle.
+``python -m support.releases.pickled`` prints a line for each: its class, and the pickle.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ from celery_singleton_lock import (
     Waiter,
 )
 from celery_singleton_lock.testing import held
-from released import imported
-from surface_in_use import new_app, new_task
+from support.releases.released import imported
+from support.releases.surface_in_use import new_app, new_task
 
 if __name__ == "__main__":
     holder = Holder("1", "one@shop", 7, 1.0, 2)

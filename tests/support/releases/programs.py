@@ -14,7 +14,7 @@ from types import ModuleType
 from celery import current_app
 
 import celery_singleton_lock  # noqa: F401 - once for all pages
-from pages import Block, blocks
+from support.pages import Block, blocks
 
 #: The only page that has tests.
 ABOUT_TESTS = "test-your-tasks.md"

@@ -18,13 +18,12 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
-sys.path += [str(HERE.parent), str(ROOT / "examples")]
+sys.path += [str(ROOT / "tests"), str(ROOT / "examples")]
 
-import records  # noqa: E402
-import released  # noqa: E402
-from programs import ABOUT_TESTS, TUTORIAL, defines_tasks  # noqa: E402
 from redis_server import RedisServer  # noqa: E402
-from released import FOLDERS, RELEASES, Release  # noqa: E402
+from support.releases import records, released  # noqa: E402
+from support.releases.programs import ABOUT_TESTS, TUTORIAL, defines_tasks  # noqa: E402
+from support.releases.released import FOLDERS, RELEASES, Release  # noqa: E402
 
 
 def record(revision: str) -> Release:

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import released
-from released import Release
+from support.releases import released
+from support.releases.released import Release
 
 #: A record → how deep its text is folded out: what lies deeper is on one line.
 RECORDS = {"in_redis": 2, "as_results": 2, "by_runs": 2, "in_backlogs": 2}

@@ -18,10 +18,10 @@ from unittest.mock import patch
 from celery.utils.dispatch import Signal
 from packaging.version import Version
 
-#: Programs of this folder import modules from there.
-SUPPORT = Path(__file__).parents[1]
+#: Programs of this folder import ``support`` from there.
+TESTS = Path(__file__).parents[2]
 #: Has a folder for each release, which ``record.py`` writes.
-FOLDERS = SUPPORT.parent / "releases"
+FOLDERS = TESTS / "releases"
 #: Two builds call themselves 0.1.0, and this is the earlier one.
 _FIRST_BUILD = "64d00bf"
 
@@ -138,7 +138,7 @@ def module(release: Path, name: str) -> ModuleType:
 
 def run_with(release: Path, *words: str, told: str = "") -> str:
     """What Python prints with that release: ``run_with(folder, "-c", "print(1)")``."""
-    path = filter(None, [str(release), str(SUPPORT), os.environ.get("PYTHONPATH")])
+    path = filter(None, [str(release), str(TESTS), os.environ.get("PYTHONPATH")])
     played = subprocess.run(
         [sys.executable, *words],
         # With these Python looks in the current folder first, which may have the current tree.

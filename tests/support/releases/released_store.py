@@ -9,8 +9,8 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-import released
 from celery_singleton_lock.locking.stores import base, limits, terms, workflows
+from support.releases import released
 
 #: Have the classes of what stores are asked, and of what they answer.
 _MODULES = (terms, limits, workflows, base)

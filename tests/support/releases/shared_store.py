@@ -6,7 +6,7 @@ from celery_singleton_lock.locking.stores.memory import MemoryStore
 
 
 class SharedStore(MemoryStore):
-    """Named by ``singleton_store_url = "shared_store.SharedStore://"``."""
+    """Named by ``singleton_store_url = "support.releases.shared_store.SharedStore://"``."""
 
     is_shared_between_processes = True
 

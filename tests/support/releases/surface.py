@@ -1,4 +1,4 @@
-"""What programs see of the package, one fact a line: ``python tests/support/releases/surface.py``.
+"""What programs see of the package, one fact a line: ``python -m support.releases.surface``.
 
 It tells of whichever release Python imports there. A line is one of these::
 
@@ -25,7 +25,7 @@ from importlib import import_module
 from types import FunctionType
 from typing import Any
 
-from released import imported
+from support.releases.released import imported
 
 PACKAGE = "celery_singleton_lock"
 _BASE = f"{PACKAGE}.locking.stores.base"
@@ -95,7 +95,7 @@ def facts(is_everything: bool) -> list[str]:
 
 def _tellers() -> dict[str, Callable[[], Iterator[str]]]:
     try:
-        from surface_in_use import TELLERS
+        from support.releases.surface_in_use import TELLERS
     except ImportError:  # it uses names that are gone
         traceback.print_exc()
         return {}

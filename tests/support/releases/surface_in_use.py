@@ -28,7 +28,7 @@ from click.testing import CliRunner
 import celery_singleton_lock
 from celery_singleton_lock import SingletonTask, lock
 from celery_singleton_lock.testing import held, lose, settings, store_away
-from released import imported
+from support.releases.released import imported
 
 RELEASE = imported()
 
@@ -241,7 +241,10 @@ def of_signals() -> Iterator[str]:
     names = "lock_acquired", "lock_refused", "lock_released", "lease_lost"
     for name in names:
         getattr(celery_singleton_lock, name).connect(hear)
-    app = new_app(singleton_store_url="shared_store.SharedStore://", singleton_longest_wait=0.01)
+    app = new_app(
+        singleton_store_url="support.releases.shared_store.SharedStore://",
+        singleton_longest_wait=0.01,
+    )
     policies = "skip", "fail", "wait", "join"
     tasks = [new_task(app, name=policy, on_conflict=policy) for policy in policies]
     published = new_task(app, name="published", lock_scope="one_in_total")
@@ -289,7 +292,9 @@ def of_commands() -> Iterator[str]:
 def of_answers() -> Iterator[str]:
     """What ``celery singleton`` writes for programs, and its exit codes."""
     (found,) = entry_points(group="celery.commands", name="singleton")
-    app = new_app(singleton_store_url="shared_store.SharedStore://", task_always_eager=False)
+    app = new_app(
+        singleton_store_url="support.releases.shared_store.SharedStore://", task_always_eager=False
+    )
     nobody = SimpleNamespace(_request=lambda *_, **__: {})
     app.control = SimpleNamespace(inspect=lambda *_, **__: nobody)
     task = new_task(app)

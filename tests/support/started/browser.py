@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Any
 
-from servers import missing
-from waiting import DEADLINE
+from support.servers import missing
+from support.waiting import DEADLINE
 
 _FLAGS = (
     "--headless",

@@ -11,7 +11,7 @@ from collections.abc import Collection, Coroutine
 from contextlib import suppress
 from typing import Any
 
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 #: What a client says while it connects; a server that refuses all else answers these.
 GREETING = {"HELLO", "AUTH", "CLIENT", "SELECT"}

@@ -16,7 +16,7 @@ from redis.crc import key_slot
 
 from ports import TO_BUS, ReservedPort
 from redis_server import END_WITH_PARENT, RedisServer
-from waiting import wait_until
+from support.waiting import wait_until
 
 SLOTS = 16_384
 #: Milliseconds after which others take a server for dead: as long as nobody has harmed a primary,

@@ -15,8 +15,8 @@ import yaml
 
 from ports import ReservedPort
 from redis_server import END_WITH_PARENT
-from servers import missing
-from waiting import DEADLINE, wait_until
+from support.servers import missing
+from support.waiting import DEADLINE, wait_until
 
 
 def program_or_skip(name: str) -> str:

@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from rabbitmq_server import RabbitmqServer
+from support.started.rabbitmq_server import RabbitmqServer
 
 #: It takes no message, because...
 REFUSALS: dict[str, tuple[Sequence[str], Sequence[str]]] = {

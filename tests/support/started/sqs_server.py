@@ -15,7 +15,7 @@ from urllib.request import urlopen
 
 from ports import ReservedPort
 from redis_server import END_WITH_PARENT
-from waiting import wait_until
+from support.waiting import wait_until
 
 REGION = "us-east-1"
 PROGRAM = Path(__file__).with_name("sqs_emulator.py")

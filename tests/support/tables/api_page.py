@@ -14,7 +14,7 @@ from itertools import takewhile
 
 from celery import Task
 
-from pages import ROOT
+from support.pages import ROOT
 
 HEAD = """\
 # Python API

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from brokers import BROKERS, MISHAPS
+from support.tables.brokers import BROKERS, MISHAPS
 
 INTRODUCTION = """\
 # Every broker
@@ -29,7 +29,7 @@ Redis and RabbitMQ are real servers, and every RabbitMQ case is tested on versio
 4.3. Amazon SQS is emulated by moto, so no test has run against AWS.
 
 This page is generated. To update it, run
-`python tests/support/tables/brokers_page.py > tests/support/tables/brokers.md`.
+`PYTHONPATH=tests python -m support.tables.brokers_page > tests/support/tables/brokers.md`.
 """
 
 #: The names of the cases are also test ids. The page shows these titles instead.

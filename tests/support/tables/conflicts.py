@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from packaging.version import Version
 
-from endings import CELERY, OLDEST, of_this_celery
+from support.tables.endings import CELERY, OLDEST, of_this_celery
 
 
 class End(NamedTuple):

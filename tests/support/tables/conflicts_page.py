@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 
 from packaging.version import Version
 
-from conflicts import FAIL, HOLDERS_ENDS, PLACES, SECTIONS, SKIP, Place
-from endings import OLDEST
+from support.tables.conflicts import FAIL, HOLDERS_ENDS, PLACES, SECTIONS, SKIP, Place
+from support.tables.endings import OLDEST
 
 INTRODUCTION = """\
 # Duplicates in a canvas
@@ -73,7 +73,7 @@ Some rows have a footnote, because they depend on the version of Celery:
 
 OUTRO = """\
 This page is generated. To update it, run
-`python tests/support/tables/conflicts_page.py > tests/support/tables/conflicts.md`.
+`PYTHONPATH=tests python -m support.tables.conflicts_page > tests/support/tables/conflicts.md`.
 """
 
 #: The names of the cases are also test ids. The page shows these labels instead.

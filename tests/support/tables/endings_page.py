@@ -8,7 +8,7 @@ from typing import Any
 
 from packaging.version import Version
 
-from endings import POOLS, SECTIONS, Ending, Outcome
+from support.tables.endings import POOLS, SECTIONS, Ending, Outcome
 
 INTRODUCTION = """\
 # Every way a task can end
@@ -51,7 +51,7 @@ also checks that no two runs overlap, and that no run loses its lock before it h
 
 OUTRO = """\
 This page is generated. To update it, run
-`python tests/support/tables/endings_page.py > tests/support/tables/endings.md`.
+`PYTHONPATH=tests python -m support.tables.endings_page > tests/support/tables/endings.md`.
 """
 
 #: The names of the cases are also test ids. The page shows these labels instead.

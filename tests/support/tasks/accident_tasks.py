@@ -25,11 +25,11 @@ from celery.signals import task_postrun
 from celery.worker.consumer.tasks import Tasks
 
 import celery_singleton_lock
-import worker_app
 from celery_singleton_lock import LeaseLostError, SingletonTask, StoreError, locks
-from dying import wait_until_accepted
-from history import KEPT_FOR
-from worker_app import LONGEST_HOLD, _client, _gate, _wait_at_gate
+from support.apps import worker_app
+from support.apps.worker_app import LONGEST_HOLD, _client, _gate, _wait_at_gate
+from support.tasks.dying import wait_until_accepted
+from support.tasks.history import KEPT_FOR
 
 #: A body that takes so many seconds runs until the gate of its label is opened.
 GATED = LONGEST_HOLD

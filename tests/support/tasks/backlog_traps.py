@@ -18,9 +18,9 @@ from celery.signals import task_postrun, worker_init
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 
-from accident_tasks import client, flag, note
-from history import KEPT_FOR
-from waiting import wait_until
+from support.tasks.accident_tasks import client, flag, note
+from support.tasks.history import KEPT_FOR
+from support.waiting import wait_until
 
 #: Where a worker can die: while calls go to their backlog, while it fetches, and while it stops.
 ADDING = ("before it adds", "after it has added", "after it has acknowledged one")

@@ -12,9 +12,9 @@ from typing import Any
 from celery import Celery
 
 from celery_singleton_lock import SingletonTask
-from dying import kill_own_process
-from waiting import SHORT_TTL
-from worker_app import _recorded, _wait_at_gate, app
+from support.apps.worker_app import _recorded, _wait_at_gate, app
+from support.tasks.dying import kill_own_process
+from support.waiting import SHORT_TTL
 
 #: What all lock keys of these tasks match, and nobody else's.
 LOCK_KEYS = "singleton:{*}:1:broker_tasks.*"

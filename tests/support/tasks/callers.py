@@ -13,10 +13,10 @@ from typing import Any
 from celery import Celery
 
 import celery_singleton_lock
-from accident_tasks import name_of
 from celery_singleton_lock import LockHeldError, locks
-from waiting import DEADLINE
-from worker_environment import ENVIRONMENT_VARIABLE, PROGRAMS, PYTHON_PATH
+from support.tasks.accident_tasks import name_of
+from support.waiting import DEADLINE
+from support.worker_environment import ENVIRONMENT_VARIABLE, PROGRAMS, PYTHON_PATH
 
 #: Seconds after which a pause or an override would end by itself. Tests end them long before.
 LONGEST = 30 * DEADLINE

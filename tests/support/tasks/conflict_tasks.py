@@ -12,9 +12,9 @@ from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 from celery_singleton_lock import Conflict
-from history import Run
-from waiting import wait_until
-from worker_app import _recorded, _wait_at_gate, by_label, history, task
+from support.apps.worker_app import _recorded, _wait_at_gate, by_label, history, task
+from support.tasks.history import Run
+from support.waiting import wait_until
 
 
 @by_label(on_conflict="skip")

@@ -12,7 +12,7 @@ from functools import partial
 import redis
 
 from celery_singleton_lock import lock, prometheus
-from worker_app import _wait_at_gate, app, locked_task, task
+from support.apps.worker_app import _wait_at_gate, app, locked_task, task
 
 prometheus.start_http_server = partial(prometheus.start_http_server, addr="127.0.0.1")
 prometheus.count_locks(int(os.environ["METRICS_PORT"]))

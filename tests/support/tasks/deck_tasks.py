@@ -13,7 +13,7 @@ from celery_singleton_lock import SingletonTask, compatibility
 from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.locking.stores import redis
 from celery_singleton_lock.worker import deck
-from worker_app import _recorded, _wait_at_gate, app
+from support.apps.worker_app import _recorded, _wait_at_gate, app
 
 if "on_deck_for" in app.conf:
     redis.ON_DECK_FOR = app.conf.on_deck_for

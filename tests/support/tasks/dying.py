@@ -13,7 +13,7 @@ import termios
 
 from billiard import current_process
 
-from waiting import wait_until
+from support.waiting import wait_until
 
 
 def wait_until_accepted() -> None:

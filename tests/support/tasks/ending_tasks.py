@@ -17,12 +17,19 @@ from typing import Any
 
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
-import green_signals  # noqa: F401 - acts in each worker that has these tasks
 from celery_singleton_lock import SingletonTask
-from dying import kill_own_process, wait_until_accepted
-from history import KEPT_FOR
-from waiting import SHORT_TTL
-from worker_app import _client, _recorded, _wait_at_gate, history, hold_the_gil, locked_task
+from support.apps.worker_app import (
+    _client,
+    _recorded,
+    _wait_at_gate,
+    history,
+    hold_the_gil,
+    locked_task,
+)
+from support.tasks import green_signals  # noqa: F401 - acts in each worker that has these tasks
+from support.tasks.dying import kill_own_process, wait_until_accepted
+from support.tasks.history import KEPT_FOR
+from support.waiting import SHORT_TTL
 
 
 class RetriedError(Exception):

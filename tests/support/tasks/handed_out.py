@@ -19,7 +19,7 @@ import anyio
 import billiard.pool
 from asgiref.sync import async_to_sync, sync_to_async
 
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 STEP = 0.01
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import handed_out
-from interrupt_tasks import interrupting, note
-from worker_app import by_label, task
+from support.apps.worker_app import by_label, task
+from support.tasks import handed_out
+from support.tasks.interrupt_tasks import interrupting, note
 
 
 def _hand_out(self, way, check=lambda: None):

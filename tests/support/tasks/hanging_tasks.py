@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from celery.exceptions import SoftTimeLimitExceeded
 
-from worker_app import _recorded, _wait_at_gate, by_label
+from support.apps.worker_app import _recorded, _wait_at_gate, by_label
 
 
 def _hang(task, label):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from waiting import wait_until
+from support.waiting import wait_until
 
 
 def held_queue(label: str) -> str:

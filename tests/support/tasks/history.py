@@ -14,7 +14,7 @@ from uuid import uuid4
 
 import redis
 
-from waiting import wait_until
+from support.waiting import wait_until
 
 PREFIX = "worker_app:history:"
 EFFECTS = "worker_app:effects:"

@@ -1,6 +1,6 @@
 """A task of interrupt_tasks as it was before the deploy, for a worker of an earlier release."""
 
-from worker_app import _recorded, _wait_at_gate, by_label
+from support.apps.worker_app import _recorded, _wait_at_gate, by_label
 
 
 @by_label(

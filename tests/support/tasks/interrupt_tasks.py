@@ -18,9 +18,9 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery.signals import task_received
 
 from celery_singleton_lock import LeaseLostError
-from history import KEPT_FOR, Run
-from waiting import DEADLINE
-from worker_app import LONGEST_HOLD, _client, _gate, add, by_label, history, task
+from support.apps.worker_app import LONGEST_HOLD, _client, _gate, add, by_label, history, task
+from support.tasks.history import KEPT_FOR, Run
+from support.waiting import DEADLINE
 
 interrupting = partial(
     by_label, on_conflict="interrupt", acks_late=True, reject_on_worker_lost=True
@@ -41,7 +41,7 @@ def noted(task_id: str, what: str) -> float:
 
 @task_received.connect
 def _note_arrival(request, **_):
-    if request.name.startswith(__name__):
+    if request.name.startswith("interrupt_tasks"):
         note(request.id, "received")
 
 
@@ -76,7 +76,7 @@ def _render(name, **options):
     # A spawned process would not give a task that is bound at once to the app that runs it.
     is_lazy = "FORKED_BY_MULTIPROCESSING" in os.environ and name != "acked_early"
 
-    @interrupting(name=f"{__name__}.{name}", lazy=is_lazy, **options)
+    @interrupting(name=f"interrupt_tasks.{name}", lazy=is_lazy, **options)
     def render(self, label):
         return _work(self, label)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from uuid import uuid4
 
-import worker_app
 from celery_singleton_lock import SingletonTask
+from support.apps import worker_app
 
 
 def work(self, key, payload=None):
@@ -25,5 +25,5 @@ def define(app):
     app.task(name="without results", lock_scope="one_running", ignore_result=True, **options)(work)
 
 
-if "keyed_tasks" in worker_app.app.conf.include:
+if "support.tasks.keyed_tasks" in worker_app.app.conf.include:
     define(worker_app.app)

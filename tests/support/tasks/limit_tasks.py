@@ -10,8 +10,8 @@ from celery.worker.control import inspect_command
 
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.worker.waiting.parking import get_parking
-from rate_tasks import wait_at_gates
-from worker_app import SlowToLeave, _recorded, by_label
+from support.apps.worker_app import SlowToLeave, _recorded, by_label
+from support.tasks.rate_tasks import wait_at_gates
 
 #: How many runs have a lock at once.
 LIMIT = 3

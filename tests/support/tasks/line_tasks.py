@@ -27,7 +27,7 @@ from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.worker.backlog import redis, stopping
 from celery_singleton_lock.worker.brokers import limits
 from celery_singleton_lock.worker.waiting import parking
-from worker_app import _recorded, _wait_at_gate, add, app
+from support.apps.worker_app import _recorded, _wait_at_gate, add, app
 
 parking.MOST_PARKED = app.conf.get("most_parked", parking.MOST_PARKED)
 parking.LINE_GROWS_FOR = app.conf.get("line_grows_for", parking.LINE_GROWS_FOR)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from shop_app import LONG, app, bill, locked_task
+from support.apps.shop_app import LONG, app, bill, locked_task
 
 
 @app.task(shared=False)

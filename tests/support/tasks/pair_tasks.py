@@ -16,13 +16,13 @@ from celery.exceptions import Retry
 from celery.signals import before_task_publish, task_received
 from celery.worker.control import inspect_command
 
-import worker_app
 from celery_singleton_lock import LeaseLostError, SingletonTask
 from celery_singleton_lock.features.join import JOIN_GRACE
 from celery_singleton_lock.signals import lock_refused
 from celery_singleton_lock.worker.received import received
-from history import KEPT_FOR
-from worker_app import _client, _gate, _wait_at_gate
+from support.apps import worker_app
+from support.apps.worker_app import _client, _gate, _wait_at_gate
+from support.tasks.history import KEPT_FOR
 
 #: So many starts in so many seconds; a back-off; a minimum hold.
 STARTS, PERIOD, BACK_OFF, HOLD = 2, 0.4, 0.5, 0.25

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from celery_singleton_lock import locks
-from worker_app import _wait_at_gate, by_label
+from support.apps.worker_app import _wait_at_gate, by_label
 
 LOCK_NAME = "worker_app.paused"
 

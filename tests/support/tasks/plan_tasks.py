@@ -9,10 +9,10 @@ import json
 import math
 import os
 
-from history import KEPT_FOR
-from rate_tasks import wait_at_gates
-from waiting import SHORT_TTL
-from worker_app import _client, _recorded, by_label
+from support.apps.worker_app import _client, _recorded, by_label
+from support.tasks.history import KEPT_FOR
+from support.tasks.rate_tasks import wait_at_gates
+from support.waiting import SHORT_TTL
 
 
 def set_plan(label, value):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from celery import Task
 
 from celery_singleton_lock import SingletonTask
-from worker_app import _recorded, _wait_at_gate, task
+from support.apps.worker_app import _recorded, _wait_at_gate, task
 
 
 class OnceTask(SingletonTask):

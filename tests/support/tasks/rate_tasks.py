@@ -9,8 +9,8 @@ import math
 import os
 import time
 
-from dying import kill_own_process
-from worker_app import LONGEST_HOLD, _client, _gate, _recorded, by_label, history
+from support.apps.worker_app import LONGEST_HOLD, _client, _gate, _recorded, by_label, history
+from support.tasks.dying import kill_own_process
 
 #: Runs that are killed start again.
 LATE = {"acks_late": True, "reject_on_worker_lost": True}

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import time
 
-from history import KEPT_FOR
-from worker_app import _client, _recorded, _wait_at_gate, by_label
+from support.apps.worker_app import _client, _recorded, _wait_at_gate, by_label
+from support.tasks.history import KEPT_FOR
 
 newest = {"on_conflict": "rerun", "acks_late": True, "reject_on_worker_lost": True}
 

@@ -6,8 +6,8 @@ from celery import Task
 from celery.exceptions import Ignore, Reject
 
 from celery_singleton_lock import SingletonTask
-from held_messages import held_queue
-from worker_app import _recorded, _wait_at_gate, by_label
+from support.apps.worker_app import _recorded, _wait_at_gate, by_label
+from support.tasks.held_messages import held_queue
 
 once = {"lock_scope": "one_in_total", "on_conflict": "skip"}
 one_ahead = {"lock_scope": "one_queued_one_running"}

@@ -19,11 +19,11 @@ from celery.worker.strategy import default as default_strategy
 
 from celery_singleton_lock import SingletonTask, lock, outside_workflow
 from celery_singleton_lock.app import background
-from dying import kill_own_process
-from history import KEPT_FOR
-from waiting import DEADLINE
-from worker_app import ENVIRONMENT_VARIABLE, LONGEST_HOLD, _client, _gate
-from workflow_app import app
+from support.apps.worker_app import ENVIRONMENT_VARIABLE, LONGEST_HOLD, _client, _gate
+from support.apps.workflow_app import app
+from support.tasks.dying import kill_own_process
+from support.tasks.history import KEPT_FOR
+from support.waiting import DEADLINE
 
 IS_WORKER = ENVIRONMENT_VARIABLE in os.environ
 if IS_WORKER:

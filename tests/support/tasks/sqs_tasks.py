@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from worker_app import _recorded, _wait_at_gate, by_label
+from support.apps.worker_app import _recorded, _wait_at_gate, by_label
 
 waiting = partial(by_label, on_conflict="wait")
 

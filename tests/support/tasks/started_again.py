@@ -16,7 +16,7 @@ from typing import Any
 
 from celery.concurrency.asynpool import AsynPool
 
-from worker_app import app, history
+from support.apps.worker_app import app, history
 
 _read_all_of = AsynPool.process_flush_queues
 

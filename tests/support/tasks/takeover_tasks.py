@@ -9,11 +9,11 @@ from typing import Any
 
 from celery import Celery
 
-import worker_app
 from celery_singleton_lock import SingletonTask
-from history import Run
-from waiting import SHORT_TTL
-from worker_app import LONGEST_HOLD, _wait_at_gate, history
+from support.apps import worker_app
+from support.apps.worker_app import LONGEST_HOLD, _wait_at_gate, history
+from support.tasks.history import Run
+from support.waiting import SHORT_TTL
 
 #: So many starts in so many seconds.
 STARTS, PERIOD = 2, 1.0

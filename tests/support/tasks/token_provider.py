@@ -9,7 +9,7 @@ import redis
 
 #: Names the file with the current token. While there is no such file, the service is down.
 VARIABLE = "SINGLETON_TEST_TOKEN_FILE"
-OPTION = "credential_provider=token_provider.Tokens"
+OPTION = "credential_provider=support.tasks.token_provider.Tokens"
 
 
 def fetch():

@@ -13,10 +13,10 @@ from celery import Task, signals
 from celery.exceptions import Ignore, Reject
 
 from celery_singleton_lock import SingletonTask
-from dying import kill_own_process
-from history import KEPT_FOR
-from waiting import DEADLINE
-from worker_app import _client, task
+from support.apps.worker_app import _client, task
+from support.tasks.dying import kill_own_process
+from support.tasks.history import KEPT_FOR
+from support.waiting import DEADLINE
 
 SIGNALS = [
     "received",

@@ -22,7 +22,7 @@ def no_tasks_of_other_tests(request: pytest.FixtureRequest) -> Iterator[None]:
 
     Celery would bind all shared tasks that pytest has imported, which takes longer than most tests.
     """
-    wanted = {None, request.module.__name__, "mixing_app"}
+    wanted = {None, request.module.__name__, "support.apps.mixing_app"}
 
     def add_tasks(app: Celery) -> None:
         for add in set(_state._on_app_finalizers):

@@ -7,7 +7,7 @@ from typing import Any
 
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
-from waiting import wait_until
+from support.waiting import wait_until
 
 #: What a lock says of it.
 THEM = Claimant("theirs", "celery@there", 7)

@@ -11,7 +11,6 @@ from celery.bin.base import CLIContext
 from celery.concurrency.prefork import TaskPool
 from click.testing import CliRunner
 
-from absent_store import AbsentStore
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.cli import singleton
@@ -19,6 +18,7 @@ from celery_singleton_lock.inspection.why import search
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.memory import hand_over, lines
 from celery_singleton_lock.worker.diagnostics import describe_setup
+from support.unit.absent_store import AbsentStore
 
 HERE, THERE = "celery@here", "celery@there"
 

@@ -10,7 +10,7 @@ import pytest
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
-from cli_of_one_app import HERE
+from support.unit.cli_of_one_app import HERE
 
 
 def _body(tenant: Any, page: int = 0) -> None:

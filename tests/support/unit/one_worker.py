@@ -11,7 +11,7 @@ from celery.app.trace import build_tracer
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.messages.headers import OWN
-from delivered import delivered
+from support.unit.delivered import delivered
 
 
 class OneWorker:

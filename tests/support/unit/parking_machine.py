@@ -9,7 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from celery_singleton_lock.locking.stores.base import HANDED_OVER_FOR, LockStore
 from celery_singleton_lock.messages.headers import Waiting
-from parked_fleet import KEY, TTL, Fleet
+from support.unit.parked_fleet import KEY, TTL, Fleet
 
 
 class AskedTwice:

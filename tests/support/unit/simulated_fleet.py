@@ -19,7 +19,6 @@ from zlib import crc32
 from celery import Celery
 from kombu.common import QoS
 
-import parked_fleet
 from celery_singleton_lock.locking.stores.base import (
     FOR_DECK,
     ON_DECK_FOR,
@@ -37,8 +36,9 @@ from celery_singleton_lock.worker.brokers import base
 from celery_singleton_lock.worker.brokers.base import FETCHED_FROM, Backlog, fetched_from
 from celery_singleton_lock.worker.waiting import overflow, parking, stalls, timers
 from celery_singleton_lock.worker.waiting.runs import State
-from fake_clock import FakeClock
-from parked_fleet import TTL
+from support.fake_clock import FakeClock
+from support.unit import parked_fleet
+from support.unit.parked_fleet import TTL
 
 #: Seconds that anything takes from one process or thread to the next: at least, and at most.
 LATENCY = 0.0001, 0.001

@@ -19,10 +19,14 @@ from celery import states
 from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
-from accident_tasks import DEBOUNCE, GATED, WAYS, client, flag, name_of
-from backlog_traps import STOPPING
 from celery_singleton_lock.cli import singleton
-from experiments import (
+from support.apps.worker_app import _gate
+from support.started.fleets import SentinelFleet
+from support.tasks.accident_tasks import DEBOUNCE, GATED, WAYS, client, flag, name_of
+from support.tasks.backlog_traps import STOPPING
+from support.tasks.history import KEPT_FOR
+from support.waiting import SHORT_TTL, wait_until
+from support.worker.experiments import (
     LOWER_RATE,
     NEWEST_WINS,
     Call,
@@ -34,13 +38,9 @@ from experiments import (
     Period,
     Step,
 )
-from fleets import SentinelFleet
-from history import KEPT_FOR
-from safe_kills import children_of, main_of, suspended
+from support.worker.safe_kills import children_of, main_of, suspended
+from support.worker.workloads import is_0_1
 from timeline import most_at_once
-from waiting import SHORT_TTL, wait_until
-from worker_app import _gate
-from workloads import is_0_1
 
 #: Seconds between two renewals of a lease. No process is frozen for longer, so no lease expires.
 RENEWED_EVERY = SHORT_TTL / 3

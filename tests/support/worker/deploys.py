@@ -13,13 +13,13 @@ from itertools import combinations, groupby, pairwise
 from celery import states
 from pytest_celery import CeleryTestWorker
 
-from accident_tasks import GATED, RECEIVES_NO_MORE, client, flag
-from accidents import a_backlog_forms, an_operator_requeues_the_backlogs, command
 from celery_singleton_lock import __version__
-from experiments import Call, Experiment, Lock
-from history import KEPT_FOR
-from safe_kills import children_of, main_of
-from worker_app import open_gate
+from support.apps.worker_app import open_gate
+from support.tasks.accident_tasks import GATED, RECEIVES_NO_MORE, client, flag
+from support.tasks.history import KEPT_FOR
+from support.worker.accidents import a_backlog_forms, an_operator_requeues_the_backlogs, command
+from support.worker.experiments import Call, Experiment, Lock
+from support.worker.safe_kills import children_of, main_of
 
 #: So often each lock of the load has to pass from each release to the other one.
 PASSES = 2

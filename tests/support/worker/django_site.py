@@ -22,11 +22,11 @@ from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 from celery import Celery
 
 from celery_singleton_lock import locks
-from pages import ROOT
-from patience import patient
 from ports import ReservedPort
 from redis_server import END_WITH_PARENT, RedisServer
-from waiting import DEADLINE, LOCK_TTL, wait_until
+from support.pages import ROOT
+from support.patience import patient
+from support.waiting import DEADLINE, LOCK_TTL, wait_until
 
 LOCKS = "/admin/singleton_locks/lock/"
 
@@ -102,6 +102,7 @@ class Site:
         self.broker = stack.enter_context(RedisServer())
         self.lock_redis = stack.enter_context(RedisServer())
         url = self.lock_redis.url()
+        # A top-level package, like a real project, because the admin guesses -A from that name.
         paths = [ROOT / "tests" / "support" / "apps", os.environ.get("PYTHONPATH")]
         self._environment = {
             **os.environ,

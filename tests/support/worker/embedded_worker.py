@@ -9,7 +9,7 @@ from unittest.mock import patch
 from celery import Celery, _state
 from celery.contrib.testing.worker import TestWorkController, start_worker
 
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 
 @contextmanager

@@ -10,10 +10,10 @@ from enum import Enum
 
 from celery import states
 
-from accident_tasks import Run
 from celery_singleton_lock import LeaseLostError
-from experiments import Call, Experiment
-from waiting import SHORT_TTL
+from support.tasks.accident_tasks import Run
+from support.waiting import SHORT_TTL
+from support.worker.experiments import Call, Experiment
 
 
 class Excuse(Enum):

@@ -26,25 +26,25 @@ import psutil
 from celery import states
 from pytest_celery import CeleryTestWorker
 
-from accident_tasks import WAYS, Run, client, define, flag
-from callers import Caller, OldCaller
 from celery_singleton_lock import StoreError
 from celery_singleton_lock.app.locks import AppLocks
-from fleets import ClusterFleet, SentinelFleet
-from patience import patient
-from rabbitmq_server import RabbitmqServer
-from random_canvases import RandomCanvas
 from redis_server import RedisServer
-from released import Release
-from safe_kills import RabbitmqQueue, RedisQueue, children_of, is_alive, main_of
-from waiting import DEADLINE, SHORT_TTL, wait_until
-from worker_app import open_gate
-from worker_fleet import Fleet
-from workloads import Workload, is_0_1
+from support.apps.worker_app import open_gate
+from support.patience import patient
+from support.releases.released import Release
+from support.started.fleets import ClusterFleet, SentinelFleet
+from support.started.rabbitmq_server import RabbitmqServer
+from support.tasks.accident_tasks import WAYS, Run, client, define, flag
+from support.tasks.callers import Caller, OldCaller
+from support.waiting import DEADLINE, SHORT_TTL, wait_until
+from support.worker.random_canvases import RandomCanvas
+from support.worker.safe_kills import RabbitmqQueue, RedisQueue, children_of, is_alive, main_of
+from support.worker.worker_fleet import Fleet
+from support.worker.workloads import Workload, is_0_1
 
 #: Of all workers, unless a workload says otherwise.
 SETTINGS = {
-    "include": ["accident_tasks"],
+    "include": ["support.tasks.accident_tasks"],
     "concurrency": 4,
     "singleton_lock_ttl": SHORT_TTL,
     "task_acks_late": True,

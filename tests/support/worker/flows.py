@@ -7,14 +7,14 @@ from types import SimpleNamespace
 from typing import Any
 
 from celery_singleton_lock.app.locks import AppLocks
-from history import Run
-from waiting import DEADLINE, wait_until
-from worker_app import history
-from worker_fleet import Fleet
-from workflow_app import add_tasks
+from support.apps.worker_app import history
+from support.apps.workflow_app import add_tasks
+from support.tasks.history import Run
+from support.waiting import DEADLINE, wait_until
+from support.worker.worker_fleet import Fleet
 
 #: For ``new_fleet`` and ``open_fleet``. The module line_tasks lets a worker say what it has parked.
-FLOWS = {"app_module": "workflow_app", "include": ["line_tasks"]}
+FLOWS = {"app_module": "support.apps.workflow_app", "include": ["support.tasks.line_tasks"]}
 
 
 def tasks_of(fleet: Fleet) -> SimpleNamespace:

@@ -19,13 +19,18 @@ from typing import Any
 
 from celery import states
 
-from accident_tasks import BACK_OFF, HOLD, RATE, WAYS, Run, client
-from accidents import RENEWED_EVERY
 from celery_singleton_lock import LockHeldError
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES
-from excuses import Excuse, first_excuse, has_lost_its_lock_in_a_kill, is_requeued_by_an_old_stop
-from experiments import LOWER_RATE, NEWEST_WINS, Call, Experiment, Period
-from waiting import DEADLINE, SHORT_TTL, wait_until
+from support.tasks.accident_tasks import BACK_OFF, HOLD, RATE, WAYS, Run, client
+from support.waiting import DEADLINE, SHORT_TTL, wait_until
+from support.worker.accidents import RENEWED_EVERY
+from support.worker.excuses import (
+    Excuse,
+    first_excuse,
+    has_lost_its_lock_in_a_kill,
+    is_requeued_by_an_old_stop,
+)
+from support.worker.experiments import LOWER_RATE, NEWEST_WINS, Call, Experiment, Period
 
 Found = Iterator[Any]
 INVARIANTS: list[Callable[[Experiment], Found]] = []

@@ -28,10 +28,10 @@ from pytest_celery import CeleryTestWorker, CeleryWorkerContainer, RedisContaine
 from pytest_docker_tools.exceptions import ContainerFailed
 
 from redis_server import END_WITH_PARENT
-from waiting import DEADLINE, wait_until
-from warm_python import Program, end
-from worker_coverage import UNMEASURED
-from worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
+from support.waiting import DEADLINE, wait_until
+from support.worker.warm_python import Program, end
+from support.worker_coverage import UNMEASURED
+from support.worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
 
 #: Pools for which Celery changes modules before it imports them.
 PATCHING = frozenset({"gevent", "eventlet"})
@@ -117,7 +117,7 @@ class LocalWorker(LocalProcess, CeleryWorkerContainer):
         name: str = "worker",
         pool: str = "prefork",
         concurrency: int = 2,
-        app_module: str = "worker_app",
+        app_module: str = "support.apps.worker_app",
         release: Path | None = None,
     ) -> None:
         super().__init__(name)

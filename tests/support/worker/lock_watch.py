@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import psutil
 import redis
 
-from history import Run
-from waiting import wait_until
+from support.tasks.history import Run
+from support.waiting import wait_until
 
 #: Seconds between two looks; a busy machine makes it more.
 POLL_INTERVAL = 0.003

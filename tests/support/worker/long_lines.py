@@ -9,10 +9,10 @@ from functools import partial
 
 from pytest_celery import CeleryTestWorker
 
-import worker_app
 from celery_singleton_lock.internals import send_inspect_command
-from waiting import DEADLINE, wait_until
-from worker_fleet import Fleet
+from support.apps import worker_app
+from support.waiting import DEADLINE, wait_until
+from support.worker.worker_fleet import Fleet
 
 
 def parked_on(fleet: Fleet, worker: CeleryTestWorker) -> int:

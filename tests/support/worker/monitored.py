@@ -17,12 +17,12 @@ from typing import Any
 import pytest
 import yaml
 
-from pages import ROOT, blocks
 from ports import ReservedPort
-from prometheus_server import PrometheusServer
 from redis_server import END_WITH_PARENT
-from waiting import wait_until
-from worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
+from support.pages import ROOT, blocks
+from support.started.prometheus_server import PrometheusServer
+from support.waiting import wait_until
+from support.worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
 
 FOLDER = ROOT / "examples" / "monitoring"
 ALERTS = FOLDER / "alerts.yml"
@@ -103,7 +103,7 @@ class Monitored:
         """Run the page's ``exporter.py`` with the tests' app, on loopback."""
         page = blocks(ROOT / "docs" / "operations" / "monitoring.md")
         code = next(block.text for block in page if block.name == "exporter.py")
-        code = code.replace("from shop ", "from dashboard_tasks ")
+        code = code.replace("from shop ", "from support.tasks.dashboard_tasks ")
         code = code.replace("(9541)", f"({self._exporter_port}, '127.0.0.1')")
         environment = {
             **os.environ,

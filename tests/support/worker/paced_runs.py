@@ -7,17 +7,21 @@ from collections.abc import Iterable, Sequence
 from statistics import median_high
 from typing import Any
 
-from history import Run
-from waiting import DEADLINE, wait_until
-from worker_app import history, open_gate
-from worker_fleet import Fleet
+from support.apps.worker_app import history, open_gate
+from support.tasks.history import Run
+from support.waiting import DEADLINE, wait_until
+from support.worker.worker_fleet import Fleet
 
 #: Of each worker: one more than any test keeps busy, so that no call waits for a slot.
 SLOTS = 5
 #: The share of a period by which bodies may begin closer together than their locks were granted.
 TOLERANCE = 0.1
 #: For ``new_fleet`` and ``open_fleet``.
-PACED = {"include": ["rate_tasks", "plan_tasks"], "concurrency": SLOTS, "worker_lost_wait": 0.1}
+PACED = {
+    "include": ["support.tasks.rate_tasks", "support.tasks.plan_tasks"],
+    "concurrency": SLOTS,
+    "worker_lost_wait": 0.1,
+}
 
 
 def key_of(task: Any, label: str) -> str:

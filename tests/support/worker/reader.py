@@ -20,12 +20,12 @@ from celery.bin.celery import celery
 from click import Context, Group
 from packaging.requirements import Requirement
 
-from pages import ROOT, Block, blocks
 from redis_program import server_binary
 from redis_server import RedisServer
-from servers import missing
-from waiting import DEADLINE, wait_until
-from warm_python import Program, end
+from support.pages import ROOT, Block, blocks
+from support.servers import missing
+from support.waiting import DEADLINE, wait_until
+from support.worker.warm_python import Program, end
 
 if sys.version_info >= (3, 11):
     import tomllib

@@ -15,10 +15,10 @@ import psutil
 from psutil import Process
 from pytest_celery import CeleryTestWorker
 
-from lapsing import LIST
-from rabbitmq_server import RabbitmqServer
-from waiting import wait_until
-from worker_fleet import Fleet
+from support.lapsing import LIST
+from support.started.rabbitmq_server import RabbitmqServer
+from support.waiting import wait_until
+from support.worker.worker_fleet import Fleet
 
 #: Lua that moves all of one list to another, from and to the ends that its arguments name.
 MOVE_ALL = "while redis.call('LMOVE', KEYS[1], KEYS[2], ARGV[1], ARGV[2]) do end"

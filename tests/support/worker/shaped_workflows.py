@@ -5,14 +5,14 @@ from __future__ import annotations
 from celery.canvas import Signature
 
 from celery_singleton_lock import lock
-from shape_tasks import LOCK, LOCK_KEYS, Note, notes
-from waiting import wait_until
-from worker_fleet import Fleet
+from support.tasks.shape_tasks import LOCK, LOCK_KEYS, Note, notes
+from support.waiting import wait_until
+from support.worker.worker_fleet import Fleet
 
 #: For ``new_fleet`` and ``open_fleet``.
 SHAPED = {
-    "app_module": "workflow_app",
-    "include": ["shape_tasks"],
+    "app_module": "support.apps.workflow_app",
+    "include": ["support.tasks.shape_tasks"],
     "own_lock_server": True,
     "concurrency": 4,
     "worker_prefetch_multiplier": 1,

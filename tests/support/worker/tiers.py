@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from queue_kinds import QUORUM_KINDS
-from worker_fleet import needs_quorum_queues
+from support.tasks.queue_kinds import QUORUM_KINDS
+from support.worker.worker_fleet import needs_quorum_queues
 
 QUICK = pytest.mark.quick
 #: The second tier needs no mark.

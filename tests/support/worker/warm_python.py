@@ -22,7 +22,7 @@ from typing import Any
 import celery.bin
 
 from redis_server import END_WITH_PARENT
-from worker_coverage import ask_to_save, save_when_asked
+from support.worker_coverage import ask_to_save, save_when_asked
 
 #: Not celery.bin.celery, which loads this package as its plugin: each program finds its own copy.
 _COMMANDS = [module.name for module in iter_modules(celery.bin.__path__) if module.name != "celery"]

@@ -17,10 +17,10 @@ from pytest_celery import CeleryTestWorker
 
 from celery_singleton_lock import Locks, locks
 from celery_singleton_lock.worker.backlog import open_broker
-from queue_kinds import queues_of
-from rabbitmq_server import CONFIRMING
 from redis_server import RedisServer
-from waiting import DEADLINE, wait_until
+from support.started.rabbitmq_server import CONFIRMING
+from support.tasks.queue_kinds import queues_of
+from support.waiting import DEADLINE, wait_until
 
 needs_quorum_queues = pytest.mark.skipif(
     celery.VERSION < (5, 5), reason="Celery 5.4 cannot consume from quorum queues"

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from accident_tasks import WAYS
-from released import Release
-from waiting import DEADLINE, SHORT_TTL
-from worker_fleet import NO_REMOTE_CONTROL
+from support.releases.released import Release
+from support.tasks.accident_tasks import WAYS
+from support.waiting import DEADLINE, SHORT_TTL
+from support.worker.worker_fleet import NO_REMOTE_CONTROL
 
 #: Seconds of a body whose lease has to be renewed.
 BEYOND_TTL = 1.3 * SHORT_TTL
@@ -152,7 +152,7 @@ def long_line(**patched: Any) -> Workload:
         **patched,
     }
     settings = {
-        "include": ["accident_tasks", "backlog_traps"],
+        "include": ["support.tasks.accident_tasks", "support.tasks.backlog_traps"],
         "patched": {f"worker.backlog.{name}": value for name, value in patched.items()},
     }
     stream = Stream("long_line", "in_backlog", (0.15,))

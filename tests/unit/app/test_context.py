@@ -20,7 +20,7 @@ from celery_singleton_lock.app.context import NO_LEASE
 from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.locking import renewal
 from celery_singleton_lock.locking.lease import UncertainLease
-from waiting import wait_until
+from support.waiting import wait_until
 
 
 class Calls(Task):

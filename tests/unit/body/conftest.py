@@ -6,7 +6,7 @@ import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
 from celery_singleton_lock.body import conflict as conflict_module
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 
 @pytest.fixture

@@ -18,11 +18,11 @@ import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.dispatch import Signal
 
-import waiting
 from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.errors import LeaseLostError
-from servers import missing
-from waiting import DEADLINE
+from support import waiting
+from support.servers import missing
+from support.waiting import DEADLINE
 
 
 def spin():

@@ -15,7 +15,7 @@ from celery.exceptions import MaxRetriesExceededError, Retry
 
 from celery_singleton_lock import ConfigurationError, SingletonTask, locks
 from celery_singleton_lock.app.locks import AppLocks
-from delivered import delivered
+from support.unit.delivered import delivered
 
 NOW = 1_800_000_000.0
 

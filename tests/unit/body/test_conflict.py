@@ -26,8 +26,8 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
 )
 from celery_singleton_lock.messages.headers import HEADER, PINNED_KEY, Waiting
-from delivered import delivered
-from hearing import hearing
+from support.hearing import hearing
+from support.unit.delivered import delivered
 
 OTHER = Claimant("other", "celery@there", 12)
 

@@ -10,9 +10,9 @@ from contextlib import closing
 import pytest
 from celery.signals import task_prerun
 
-from absent_store import AbsentStore
-from box_office import BoxOffice
 from celery_singleton_lock.testing import held
+from support.contract.box_office import BoxOffice
+from support.unit.absent_store import AbsentStore
 
 
 def while_held(office):

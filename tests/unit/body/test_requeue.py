@@ -18,7 +18,7 @@ from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.store_lease import StoreLease
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.messages.requeueing import BrokerDownError, RequeueError
-from delivered import delivered
+from support.unit.delivered import delivered
 
 OTHER = Claimant("other", "celery@there", 12)
 

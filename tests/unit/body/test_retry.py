@@ -13,7 +13,7 @@ from celery.exceptions import Retry
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.messages.headers import PINNED_KEY
-from messages import Hands
+from support.unit.messages import Hands
 
 
 class AddsRegion(Task):

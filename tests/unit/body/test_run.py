@@ -26,10 +26,10 @@ from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Par
 from celery_singleton_lock.messages.broker import DELIVERY_COUNT_HEADERS
 from celery_singleton_lock.messages.delivery import DELIVERY, Delivery
 from celery_singleton_lock.messages.headers import HEADER, Waiting
-from delivered import delivered
-from hearing import hearing
-from messages import Hands
-from waiting import wait_until
+from support.hearing import hearing
+from support.unit.delivered import delivered
+from support.unit.messages import Hands
+from support.waiting import wait_until
 
 
 @pytest.fixture

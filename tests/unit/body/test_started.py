@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from another_run import another_holds
-from one_worker import OneWorker
+from support.unit.another_run import another_holds
+from support.unit.one_worker import OneWorker
 
 
 @pytest.mark.parametrize("before", ["PENDING", "RETRY"])

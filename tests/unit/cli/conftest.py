@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from cli_of_one_app import app, singleton_says, store, take
+from support.unit.cli_of_one_app import app, singleton_says, store, take
 
 __all__ = ["app", "singleton_says", "store", "take"]

@@ -12,7 +12,7 @@ from celery_singleton_lock import locks
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.inspection.layout import in_one_line, remedy, with_details
 from celery_singleton_lock.locking.stores.base import Place
-from cli_of_one_app import HERE
+from support.unit.cli_of_one_app import HERE
 
 
 def pasted(said):

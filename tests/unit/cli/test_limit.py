@@ -16,8 +16,8 @@ from celery_singleton_lock.inspection.discarding import Discard
 from celery_singleton_lock.locking.stores.base import Parked, ParkedRun
 from celery_singleton_lock.locking.stores.limits import rate_limit
 from celery_singleton_lock.locking.stores.terms import Rate
-from cli_of_one_app import HERE, THERE
-from limited_tasks import runs
+from support.unit.cli_of_one_app import HERE, THERE
+from support.unit.limited_tasks import runs
 
 pytestmark = pytest.mark.lengthy
 

@@ -7,7 +7,7 @@ import pytest
 from celery_singleton_lock import SingletonTask, lock, locks
 from celery_singleton_lock.inspection.descriptions import short
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
-from cli_of_one_app import HERE
+from support.unit.cli_of_one_app import HERE
 
 pytestmark = pytest.mark.lengthy
 

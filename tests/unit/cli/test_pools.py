@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from cli_of_one_app import HERE
+from support.unit.cli_of_one_app import HERE
 
 pytestmark = pytest.mark.lengthy
 

@@ -12,7 +12,7 @@ import pytest
 from celery_singleton_lock import SingletonTask, lock
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.workflows import Report, Workflow, step_name
-from cli_of_one_app import HERE
+from support.unit.cli_of_one_app import HERE
 
 pytestmark = pytest.mark.lengthy
 

@@ -18,7 +18,7 @@ from celery_singleton_lock import (
 )
 from celery_singleton_lock.locking.keys import queued_key
 from celery_singleton_lock.locking.stores.base import Claimant, Place
-from cli_of_one_app import HERE, THERE
+from support.unit.cli_of_one_app import HERE, THERE
 
 pytestmark = pytest.mark.lengthy
 

@@ -11,7 +11,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.inspection.descriptions import MOST_NAMED
 from celery_singleton_lock.locking.stores.base import Claim
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from cli_of_one_app import HERE
+from support.unit.cli_of_one_app import HERE
 
 LOOKS = [("list",), ("holder", "buy", "anvil"), ("why", "a")]
 

@@ -18,7 +18,7 @@ from celery_singleton_lock.locking.stores.base import (
     ParkedRun,
     Place,
 )
-from cli_of_one_app import HERE, THERE
+from support.unit.cli_of_one_app import HERE, THERE
 
 
 def short(key):

@@ -22,7 +22,7 @@ from celery_singleton_lock.locking.stores.workflows import (
     step_name,
 )
 from celery_singleton_lock.worker.startup_warnings import warnings_on_tasks
-from cli_of_one_app import HERE, THERE
+from support.unit.cli_of_one_app import HERE, THERE
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:.*its newest call must run"),

@@ -15,8 +15,8 @@ from celery.beat import ScheduleEntry, Scheduler
 
 from celery_singleton_lock import ConfigurationError, SingletonTask, locks
 from celery_singleton_lock.app.locks import AppLocks
-from messages import LATER, Hands
-from waiting import DEADLINE
+from support.unit.messages import LATER, Hands
+from support.waiting import DEADLINE
 
 tenant = ContextVar("tenant", default="public")
 

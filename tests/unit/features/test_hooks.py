@@ -21,7 +21,7 @@ from celery_singleton_lock.options.policies import POLICIES, Policy, Skip
 from celery_singleton_lock.options.registry import Feature, register
 from celery_singleton_lock.publishing.reservations import PublishHooks
 from celery_singleton_lock.testing import store_away
-from messages import Hands
+from support.unit.messages import Hands
 
 
 @pytest.fixture

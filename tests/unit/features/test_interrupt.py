@@ -32,8 +32,8 @@ from celery_singleton_lock.features.workflow.request import StepRequest
 from celery_singleton_lock.features.workflow.wrapping import wrap
 from celery_singleton_lock.messages.headers import GENERATION
 from celery_singleton_lock.testing import fresh_locks, held, lose, store_away
-from messages import Hands
-from waiting import DEADLINE, wait_until
+from support.unit.messages import Hands
+from support.waiting import DEADLINE, wait_until
 
 tenant = ContextVar("tenant", default="public")
 

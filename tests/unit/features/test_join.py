@@ -26,8 +26,8 @@ from celery_singleton_lock.locking.lease import NullLease
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.messages.headers import HEADER, Waiting
 from celery_singleton_lock.options.policies import Block, Fail, Requeue, decide
-from delivered import delivered
-from hearing import hearing
+from support.hearing import hearing
+from support.unit.delivered import delivered
 
 #: The header of a run that has joined the one with the id "theirs".
 JOINED = Waiting(since=1.0, requeues=3, joined="theirs")

@@ -20,7 +20,7 @@ from celery_singleton_lock.locking.stores.terms import MOST_STARTS, UNLIMITED, T
 from celery_singleton_lock.messages.headers import TERMS, read_terms
 from celery_singleton_lock.options.limits import parse_rates
 from celery_singleton_lock.worker.startup_warnings import _names, _warnings_on_shared_rates
-from one_worker import RUNS, SKIPPED, OneWorker
+from support.unit.one_worker import RUNS, SKIPPED, OneWorker
 
 RATED = {"lock_args": (), "lock_limit": math.inf, "lock_rate": "2/m"}
 

@@ -32,7 +32,7 @@ from celery_singleton_lock.testing import (
     lose,
     store_away,
 )
-from hearing import hearing
+from support.hearing import hearing
 
 WORKFLOW = {"lock_scope": "workflow", "lock_args": (), "on_conflict": "skip"}
 HOUR = 3600

@@ -7,10 +7,10 @@ import inspect
 import pytest
 from hypothesis import assume, given
 
-from call_strategies import P, calls, signatures
 from celery_singleton_lock.errors import KeyDerivationError
 from celery_singleton_lock.locking.binding import Parameters
 from golden_calls import key
+from support.unit.call_strategies import P, calls, signatures
 
 
 @given(signatures(), calls)

@@ -11,7 +11,7 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
 )
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from fake_clock import FakeClock
+from support.fake_clock import FakeClock
 
 ME = Claimant("me", "celery@here", 11)
 THEM = Claimant("them", "celery@there", 7)

@@ -23,8 +23,8 @@ from celery_singleton_lock.locking.stores.refusals import Refusals
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.reporter import WaitReporter
 from celery_singleton_lock.worker.waiting.stalls import StallCheck
-from fake_clock import FakeClock
-from waiting import DEADLINE, wait_until
+from support.fake_clock import FakeClock
+from support.waiting import DEADLINE, wait_until
 
 KEY = "singleton:{7}:1:report:42"
 ERRORS = {

@@ -11,14 +11,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from absent_store import AbsentStore
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking import renewal
 from celery_singleton_lock.locking.child_lease import ChildLease
 from celery_singleton_lock.locking.renewal import LeaseRenewer
 from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest
-from waiting import DEADLINE
-from worker_coverage import IS_MEASURED
+from support.unit.absent_store import AbsentStore
+from support.waiting import DEADLINE
+from support.worker_coverage import IS_MEASURED
 
 
 class Renewal(LeaseRenewer):

@@ -15,7 +15,7 @@ from celery_singleton_lock.locking import store_lease
 from celery_singleton_lock.locking.lease import NestedLease, NullLease
 from celery_singleton_lock.locking.store_lease import HEARTBEAT_INTERVAL
 from celery_singleton_lock.locking.stores.base import Place
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 
 @contextmanager

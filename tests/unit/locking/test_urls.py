@@ -56,7 +56,10 @@ def test_each_url_spelling_is_displayed_normalised_and_without_its_password(url,
         ("shop.locks.Store://", "cannot be imported"),
         (".locks.Store://", "Use the full path"),
         (".Store://", "Use the full path"),
-        ("fake_clock.FakeClock://", "fake_clock.FakeClock, which is not a subclass of LockStore"),
+        (
+            "support.fake_clock.FakeClock://",
+            "support.fake_clock.FakeClock, which is not a subclass of LockStore",
+        ),
     ],
 )
 def test_a_url_that_is_nearly_right_gets_a_hint_how_to_fix_it(url, message):

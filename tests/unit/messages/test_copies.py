@@ -12,7 +12,7 @@ from celery_singleton_lock.callers.result_backend import has_succeeded
 from celery_singleton_lock.messages.copies import LONG_AGO, MARGIN, done_mark
 from celery_singleton_lock.messages.delivery import Delivery, new_message_id
 from celery_singleton_lock.messages.headers import NEVER, Waiting
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 KEY = "singleton:{7}:1:report:42"
 

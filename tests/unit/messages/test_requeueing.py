@@ -23,7 +23,7 @@ from celery_singleton_lock.messages import requeueing
 from celery_singleton_lock.messages.delivery import _CONSUMER
 from celery_singleton_lock.messages.headers import HEADER, Waiting
 from celery_singleton_lock.messages.requeueing import BrokerDownError, RequeueError
-from messages import OPTIONS, Hands, parts
+from support.unit.messages import OPTIONS, Hands, parts
 
 #: What is said to the publisher, and not sent.
 NOT_OF_A_MESSAGE = {

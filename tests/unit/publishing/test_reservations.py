@@ -15,8 +15,6 @@ from celery.result import EagerResult
 from django.db import transaction
 from kombu.exceptions import EncodeError
 
-import django_settings
-from absent_store import AbsentStore
 from celery_singleton_lock import (
     ConfigurationError,
     KeyDerivationError,
@@ -32,7 +30,9 @@ from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Res
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.options.lock_options import ignores_result
 from celery_singleton_lock.publishing import reservations
-from fake_clock import FakeClock
+from support import django_settings
+from support.fake_clock import FakeClock
+from support.unit.absent_store import AbsentStore
 
 LIFETIME, QUEUED = "one_in_total", "one_queued_one_running"
 

@@ -9,9 +9,9 @@ import pytest
 from celery import Task
 from django.db import transaction
 
-import django_settings
-from box_office import box_office  # noqa: F401
 from celery_singleton_lock import SingletonTask
+from support import django_settings
+from support.contract.box_office import box_office  # noqa: F401
 
 WARNING = "are not deduplicated"
 

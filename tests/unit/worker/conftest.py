@@ -10,7 +10,7 @@ from celery.worker.request import create_request_cls
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.worker.request import SingletonRequest
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 
 @pytest.fixture

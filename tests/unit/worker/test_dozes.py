@@ -6,7 +6,7 @@ import pytest
 
 from celery_singleton_lock.locking.stores.base import Doze
 from celery_singleton_lock.worker.waiting.dozes import EARLY, Dozes
-from fake_clock import FakeClock
+from support.fake_clock import FakeClock
 
 
 def test_a_doze_counts_from_its_report_and_is_renewed_with_those_that_are_half_over():

@@ -14,7 +14,7 @@ from celery_singleton_lock.worker.waiting.contention import (
     SAMPLE,
     Contention,
 )
-from fake_clock import FakeClock
+from support.fake_clock import FakeClock
 
 #: So many steps take twice as long as locks count as held without news.
 STEPS = int(2 * CONTENDED_FOR / REPORTED_TOGETHER_AFTER)

@@ -17,7 +17,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.worker.dead_child import release_lock
 from celery_singleton_lock.worker.monitoring import _Sender
-from hearing import hearing
+from support.hearing import hearing
 
 
 def release(request):

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from celery_singleton_lock.messages.headers import Waiting
-from parked_fleet import Fleet, WaitReporter, without_threads
+from support.unit.parked_fleet import Fleet, WaitReporter, without_threads
 
 pytestmark = pytest.mark.usefixtures(without_threads.__name__)
 

@@ -10,7 +10,7 @@ from celery import Celery
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog.mover import Mover
 from celery_singleton_lock.worker.brokers.base import Backlog, Broker, Call
-from waiting import DEADLINE
+from support.waiting import DEADLINE
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.stores.base import Doze, ParkedRun
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.worker.waiting import reporter as reporter_module
-from fake_clock import FakeClock
-from waiting import wait_until
+from support.fake_clock import FakeClock
+from support.waiting import wait_until
 
 KEY = "singleton:{7}:1:report:42"
 

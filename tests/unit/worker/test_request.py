@@ -23,7 +23,7 @@ from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.worker.dead_child import release_lock
 from celery_singleton_lock.worker.request import SingletonRequest
 from celery_singleton_lock.worker.request_class import combined_request
-from hearing import hearing
+from support.hearing import hearing
 
 
 class Counting(Request):

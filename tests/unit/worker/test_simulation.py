@@ -12,7 +12,7 @@ from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog.fetcher import Fetcher
 from celery_singleton_lock.worker.waiting.lines import WorkerLines
 from celery_singleton_lock.worker.waiting.overflow import Overflow
-from simulated_fleet import BROKERS, Fleet
+from support.unit.simulated_fleet import BROKERS, Fleet
 
 #: Seconds of a dozen steps. A lock that is idle for longer has waited for a timer or a heartbeat.
 AT_ONCE = 0.05

@@ -18,7 +18,7 @@ from celery_singleton_lock.worker.received import ancestor_ids, note_received
 from celery_singleton_lock.worker.waiting import stalls
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.stalls import StallCheck
-from fake_clock import FakeClock
+from support.fake_clock import FakeClock
 
 KEY = "singleton:{7}:1:report:42"
 

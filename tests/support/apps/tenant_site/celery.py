@@ -14,8 +14,8 @@ from django.contrib import admin
 from django.db import connection
 
 from celery_singleton_lock import SingletonTask
-from history import Run
-from worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history
+from support.apps.worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history
+from support.tasks.history import Run
 
 given = json.loads(os.environ[ENVIRONMENT_VARIABLE])
 database = {"NAME": "postgres", "USER": "postgres", "HOST": given["postgres_socket"]}
@@ -23,10 +23,10 @@ settings.configure(
     DATABASES={"default": {"ENGINE": "django_tenants.postgresql_backend", **database}},
     DATABASE_ROUTERS=["django_tenants.routers.TenantSyncRouter"],
     INSTALLED_APPS=[
-        *("django_tenants", "tenant_site", "celery_singleton_lock.django_admin"),
+        *("django_tenants", "support.apps.tenant_site", "celery_singleton_lock.django_admin"),
         *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")),
     ],
-    SHARED_APPS=["django_tenants", "tenant_site"],
+    SHARED_APPS=["django_tenants", "support.apps.tenant_site"],
     TENANT_APPS=["django.contrib.contenttypes"],
     TENANT_MODEL="tenant_site.Client",
     TENANT_DOMAIN_MODEL="tenant_site.Domain",
@@ -37,7 +37,7 @@ from django_tenants.utils import schema_context  # noqa: E402 -- these need the 
 from tenant_schemas_celery.app import CeleryApp  # noqa: E402
 from tenant_schemas_celery.task import TenantTask  # noqa: E402
 
-from tenant_site.models import Client  # noqa: E402
+from support.apps.tenant_site.models import Client  # noqa: E402
 
 
 class TenantSingletonTask(SingletonTask, TenantTask):

@@ -1,6 +1,7 @@
 """Calls whose lock keys are on record in ``tests/unit/locking/golden_keys.json``.
 
-Run as a program, it prints the keys as this Python computes them.
+Run as a program, it prints the keys as this Python computes them. This module is not in
+``support``, because its name is part of the recorded key of the enums.
 """
 
 from __future__ import annotations
@@ -89,12 +90,12 @@ def golden() -> dict[str, str]:
 
 def on_record() -> dict[str, str]:
     """All of them, as the first release has computed them."""
-    record = Path(__file__).parents[2] / "unit" / "locking" / "golden_keys.json"
+    record = Path(__file__).parent / "unit" / "locking" / "golden_keys.json"
     return json.loads(record.read_text("utf-8"))
 
 
 if __name__ == "__main__":
-    # As when it is imported: the module's name is part of an enum's key.
+    # As when it is imported, and not under the name __main__.
     import golden_calls
 
     print(json.dumps(golden_calls.golden(), indent=1))

@@ -1,0 +1,1 @@
+"""What the tests share. pytest has the folder above this one on its ``pythonpath``."""

@@ -1,0 +1,1 @@
+"""The Celery apps and Django projects that workers run."""

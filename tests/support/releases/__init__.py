@@ -1,0 +1,1 @@
+"""Records releases, and runs earlier ones beside the current code."""
