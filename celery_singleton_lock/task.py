@@ -6,7 +6,7 @@ To follow a task through its lock, begin at ``before_start``, which leads to :mo
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime, timedelta
 from enum import Enum
 from functools import partial
@@ -43,7 +43,7 @@ from .options.lock_options import LockOptions, is_enabled
 from .options.policies import Conflict
 from .publishing.calls import arguments_as_sent, check_arguments, check_options, make_call
 from .publishing.in_tests import TIMETABLE
-from .publishing.reservations import needs_no_key, publish, signed
+from .publishing.reservations import needs_no_key, publish, with_message_id
 from .task_setup import NotABase, set_up_consumer, set_up_task
 
 # Written out in the class, mypy would take the callable for a method.
@@ -253,23 +253,20 @@ class SingletonTask(CeleryTask):
         is_canvas_step = is_published_by_canvas(task_id, options)
         options = check_options(self, options, is_canvas_step)
         send = partial(super().apply_async, args, kwargs)
-        message = _given(
-            options,
-            task_id=task_id,
-            producer=producer,
-            link=link,
-            link_error=link_error,
-            shadow=shadow,
+        given = _without_none(
+            task_id=task_id, producer=producer, link=link, link_error=link_error, shadow=shadow
         )
-        own = self._singleton_own_options
-        if own and needs_no_key(own, args or (), kwargs or {}) and is_enabled(self.app):
-            return send(**signed(message))
+        message = {**given, **options}
+        lock_options = self._singleton_own_options
+        is_simple_call = lock_options and needs_no_key(lock_options, args or (), kwargs or {})
+        if is_simple_call and is_enabled(self.app):
+            return send(**with_message_id(message))
         call = make_call(self, args, kwargs, is_canvas_step=is_canvas_step, **options)
-        if call is None:
+        if call is None:  # it takes no lock
             return send(**message)
         if is_canvas_step or options.get("retries"):
             call = call._replace(is_sent_by_worker=True)
-        return publish(self, call, message, send)
+        return publish(self, call, message, send=send)
 
     def apply(
         self,
@@ -290,25 +287,31 @@ class SingletonTask(CeleryTask):
         Raises:
             ConfigurationError: You passed a lock option, which cannot be set for a single call.
         """
-        options = _given(options, logfile=logfile, loglevel=loglevel, headers=headers)
-        call = _given(
-            {}, link=link, link_error=link_error, task_id=task_id, retries=retries, throw=throw
+        options = {**_without_none(logfile=logfile, loglevel=loglevel, headers=headers), **options}
+        given = _without_none(
+            link=link, link_error=link_error, task_id=task_id, retries=retries, throw=throw
         )
         timetable = TIMETABLE.get(self.app)  # only in a user's tests
         # Reading the property raises if the task's own options are wrong, so it comes first.
         if self._singleton_own_options and options:
             options = check_options(self, options)
             if timetable:
-                run = partial(SingletonTask.apply, self, args, kwargs)
-                message = {**options, **call}
-                if later := timetable.put_off(self, args or (), kwargs or {}, message, run):
-                    return later
-        result = super().apply(args, kwargs, **call, **options)
+                pending_result = timetable.put_off(
+                    self,
+                    args or (),
+                    kwargs or {},
+                    message={**options, **given},
+                    apply=partial(SingletonTask.apply, self, args, kwargs),
+                )
+                if pending_result:
+                    return pending_result
+        result = super().apply(args, kwargs, **given, **options)
         if isinstance(result.result, Interrupted) and result.result.error is None:
             raise result.result  # it is meant for the body that has made this call
         if isinstance(result.result, Skipped):
-            is_raised = self.app.conf.task_eager_propagates if throw is None else throw
-            result = skipped_result(result, is_raised)
+            if throw is None:
+                throw = self.app.conf.task_eager_propagates
+            result = skipped_result(result, throw=throw)
         elif isinstance(result.result, Answered):
             result = EagerResult(result.id, result.result.result, states.SUCCESS)
         if type(result) is EagerResult:
@@ -336,16 +339,12 @@ class SingletonTask(CeleryTask):
         Raises:
             ConfigurationError: You passed a lock option, which cannot be set for a single retry.
         """
-        options = _given(
-            check_options(self, options),
-            args=args,
-            kwargs=kwargs,
-            exc=exc,
-            throw=None if throw else False,
-            eta=eta,
-            countdown=countdown,
-            max_retries=max_retries,
+        given = _without_none(
+            args=args, kwargs=kwargs, exc=exc, eta=eta, countdown=countdown, max_retries=max_retries
         )
+        if not throw:
+            given["throw"] = False
+        options = {**given, **check_options(self, options)}
         if self.request.called_directly:  # Celery raises an error, and retries nothing
             return super().retry(**options)
         run = Run.of(self)
@@ -353,11 +352,12 @@ class SingletonTask(CeleryTask):
         if headers is None:
             headers = self.request.headers
         call = retry_call(run, args, kwargs, headers)
-        inheriting = passing_on(run, call)
-        if options.get("task_id") not in (None, self.request.id):
-            call = None  # the store keeps a lock for this run's task id, and for no new one
-        keeping = keeping_for_retry(run, call, headers, eta, countdown) if call else nullcontext()
-        with inheriting, keeping:
+        # The store can keep a lock for this run's task id, but not for a new one.
+        has_same_id = options.get("task_id") in (None, self.request.id)
+        keeping_lock: AbstractContextManager[Any] = nullcontext()
+        if call and has_same_id:
+            keeping_lock = keeping_for_retry(run, call, headers, eta=eta, countdown=countdown)
+        with passing_on(run, call), keeping_lock:
             if options.get("headers") is not None:
                 ours = next_headers(self.request.headers or {})
                 options["headers"] = {**ours, **options["headers"]}
@@ -404,10 +404,11 @@ class SingletonTask(CeleryTask):
             options: Passed on to :meth:`retry`, for example ``exc`` and ``max_retries``, but not
                 ``countdown`` or ``eta``.
         """
-        if named := options.keys() & {"countdown", "eta"}:
-            raise ConfigurationError(
-                f"back_off() does not accept {min(named)}. Pass the value as retry_after"
-            )
+        for name in ("countdown", "eta"):
+            if name in options:
+                raise ConfigurationError(
+                    f"back_off() does not accept {name}. Pass the value as retry_after"
+                )
         return self.retry(countdown=back_off(self, retry_after, max_wait), **options)
 
     # --- How Celery sets the task up. ---
@@ -444,7 +445,9 @@ class SingletonTask(CeleryTask):
     def _singleton_options(self) -> LockOptions | None:
         """The options of this task, if it takes locks."""
         options = self._singleton_own_options
-        return options if options and is_enabled(self.app) else None
+        if options is None or not is_enabled(self.app):
+            return None
+        return options
 
     @property
     def _singleton_own_options(self) -> LockOptions | None:
@@ -458,13 +461,13 @@ class SingletonTask(CeleryTask):
         return options.named(self.name)
 
 
-def _given(options: dict[str, Any], **named: Any) -> dict[str, Any]:
-    """``options``, with those of the named arguments that are not ``None``.
+def _without_none(**arguments: Any) -> dict[str, Any]:
+    """Those of these keyword arguments that are not ``None``.
 
     We pass on only what the caller has given, and by keyword. The next base class may have fewer
     parameters than Celery, or fill in defaults of its own with ``options.setdefault()``.
     """
-    return {**{name: value for name, value in named.items() if value is not None}, **options}
+    return {name: value for name, value in arguments.items() if value is not None}
 
 
 @task_postrun.connect
@@ -476,7 +479,7 @@ def _release_after_any_ending(task: Any, state: Any, retval: Any, **_: Any) -> N
     """
     if isinstance(task, SingletonTask):
         run = Run.of(task)
-        run.end(state, retval, run.is_outcome_reported())
+        run.end(state, retval, is_reported=run.is_outcome_reported())
         if run.was_refused and isinstance(retval, Exception):
             # Both lead to Celery's frame, which has the error and about 230 kB that describe it.
             # Only a full garbage collection would free that cycle.

@@ -44,7 +44,7 @@ class _RunInContext(Protocol):
 
     task: Any
     lease: Lease
-    shared: tuple[Any, ...]
+    shared_result: tuple[Any, ...]
     is_started: bool
     is_in_body: bool
 
@@ -225,8 +225,10 @@ def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], _RunInContext])
             # A call in a hook, before or after the body, is a part of the run.
             with calling_directly(self):
                 return next_call(self, *args, **kwargs)
-        if run.shared:  # it has joined another run: return that run's value, and skip the body
-            return run.shared[0]
+        if (
+            run.shared_result
+        ):  # it has joined another run: return that run's value, and skip the body
+            return run.shared_result[0]
         if not run.is_started and self._singleton_options is not None:
             _warn_of_missing_lock(self)
         run.is_in_body = True

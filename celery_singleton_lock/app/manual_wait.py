@@ -105,7 +105,7 @@ class ManualWait:
             answer = hangs.call(lease.key, partial(lease.acquire, place))
         else:
             lease = self._new_lease()
-            lease.retries = hangs
+            lease.retrier = hangs
             self.lease = lease
             first_place = place if self._seconds > 0 else None
             answer = hangs.call(lease.key, partial(lease.acquire, first_place))

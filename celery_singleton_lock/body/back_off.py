@@ -80,7 +80,7 @@ def _pause(run: Run, seconds: float) -> None:
             "%s. Could not pause %s, so other tasks that use this lock will not back off",
             error,
             key,
-            extra=run.fields,
+            extra=run.log_fields,
         )
     else:
         logger.info(
@@ -89,7 +89,7 @@ def _pause(run: Run, seconds: float) -> None:
             run.id,
             key,
             seconds,
-            extra=run.fields,
+            extra=run.log_fields,
         )
 
 

@@ -13,11 +13,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
 from ..app.overdue import warn_if_overdue
 from ..callers.outcomes import fail_downstream, prepare_answer, prepare_skip
-from ..callers.result_backend import is_finished, result_readers
 from ..callers.results import Answered, DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
 from ..locking.stores.base import DUE_FOR, Acquisition, Place, limit_in
@@ -37,8 +36,9 @@ from ..options.policies import (
     policy_name,
     requeue_delay,
 )
-from ..state import StateKey
+from .after_outage import find_equal_call
 from .conflict_log import log_conflict
+from .finishing import is_about_to_release, may_release_soon, note_timeout
 from .late_calls import may_take_reservation, take_reservation
 from .paused import first_equal_call
 from .requeue import requeue
@@ -48,23 +48,11 @@ from .store_access import acquire, call_store, is_kept_for_min_hold, is_with_its
 #: Seconds that a run may block its worker process, whatever its policy, when the lock is about to
 #: be free: the holder's body has finished, or the run is first in line.
 MAX_BLOCKING_WAIT = 1.0
-#: Seconds. If another call has taken the lock so shortly before, a new run waits as long for it in
-#: its slot. The two may be the first of a burst, and a requeue would put it behind all the others.
+#: If the holder took the lock less than this many seconds ago, a new run waits that long in its
+#: slot. The two may be the first of a burst, and a requeue would put the run behind all the others.
 CLOSE_RACE = 0.1
 #: With ``lock_limit``, how many holders' results are read to see whether one has finished.
 MAX_HOLDERS_CHECKED = 100
-
-
-class _TimedOutWait(NamedTuple):
-    """A call that waited briefly for a holder to release its lock, which the holder did not do."""
-
-    parent_id: str | None = None
-    published_at: float = 0.0
-    holder_fencing_token: int | None = None
-
-
-#: Of a task. Calls that are like this one do not wait.
-_LAST_TIMED_OUT = StateKey(_TimedOutWait)
 
 
 class ConflictHooks:
@@ -94,12 +82,12 @@ class ConflictHooks:
         return False
 
 
-def _with_state(kept: Acquisition) -> Holder:
-    """The holder of a lock that is set aside for a run, with its ``state`` filled in.
-
-    The state is "kept" if the holder has a fencing token, else "reserved".
-    """
-    return replace(kept.holder, state="kept" if kept.holder.fencing_token else "reserved")
+def _holder_with_state(answer: Acquisition) -> Holder:
+    """The holder in an answer. If the lock is only set aside for it, its ``state`` says so."""
+    if not answer.is_kept:
+        return answer.holder
+    has_had_lock = answer.holder.fencing_token
+    return replace(answer.holder, state="kept" if has_had_lock else "reserved")
 
 
 def _has_left(holder: Holder, answer: Acquisition) -> bool:
@@ -126,13 +114,19 @@ class ConflictHandler:
             Ignore: The run was requeued, or it was skipped and its state is REVOKED.
             LockHeldError: The run fails, because its policy says so.
         """
-        if answer.is_paused and (first := first_equal_call(self._run, answer.holder.ttl_left or 0)):
-            self.end_as_duplicate_of(first)
-        if may_take_reservation(self._run, answer):
-            answer = take_reservation(self._run, answer)
+        run = self._run
+        if answer.is_paused:
+            first = first_equal_call(run, pause_left=answer.holder.ttl_left or 0)
+            if first:
+                self.end_as_duplicate_of(first)
+        if may_take_reservation(run, answer):
+            answer = take_reservation(run, answer)
         answer = self._wait_for_finished_holder(answer)
-        if self._run.waiting.is_only_delayed_by_outage and not answer.is_acquired:
-            self._deduplicate_after_outage(answer)
+        if run.waiting.is_only_delayed_by_outage and not answer.is_acquired:
+            equal_call = find_equal_call(run, answer)
+            if equal_call.waiting:
+                self.end_as_duplicate_of(equal_call.waiting)
+            self._is_late_duplicate = equal_call.is_holder
         while not answer.is_acquired:  # more than once if the run cannot be requeued
             answer = self._apply_policy(answer)
 
@@ -140,49 +134,21 @@ class ConflictHandler:
         """Skip or fail the run, as if the store had given ``answer``, and without its policy."""
         if self._run.retries and not self._run.is_eager:
             self._wait_for_last_attempt()
-        self._skip_or_fail(self._conflict(answer), outcome)
+        self._skip_or_fail(self._describe(answer), outcome)
 
     def end_as_duplicate_of(self, first: Holder) -> NoReturn:
         """Skip or fail a run, because an equal call is already waiting: see :mod:`.paused`."""
         run = self._run
         if run.waiting.place:  # leave the line, and pass the lock on if it was handed to this run
             run.locks.cancel(run.key, run.id, place=Place(run.waiting.place))
-            call_store(
-                run, partial(run.locks.store.decline, run.key, run.own_lease.request.owner_token)
-            )
-        conflict = self._conflict(Acquisition(False, first, is_same_call=True))
+            owner_token = run.own_lease.request.owner_token
+            call_store(run, partial(run.locks.store.decline, run.key, owner_token))
+        conflict = self._describe(Acquisition(is_acquired=False, holder=first, is_same_call=True))
         if not self._policy.drops_duplicates:  # a deploy has changed on_conflict
             self._policy = POLICIES["skip"]
         outcome = self._policy.decide(conflict)
         self._call_outcome_hook(conflict, outcome)  # never True for an outcome that ends the run
         self._skip_or_fail(conflict, outcome)
-
-    def _deduplicate_after_outage(self, answer: Acquisition) -> None:
-        """Keep the equal calls that have piled up in an outage from running one after the other.
-
-        A holder with other arguments is no reason to skip: without the outage, the two might never
-        have collided. Nor is one that may have finished without releasing its lock. Then one of the
-        equal calls waits.
-        """
-        run = self._run
-        if run.must_not_be_skipped or is_with_itself(run, answer) or not run.delivery.is_alone:
-            return
-        if answer.is_same_call and not self._may_have_ended_in_outage(answer):
-            self._is_late_duplicate = True
-        elif not answer.is_paused and (first := first_equal_call(run)):
-            self.end_as_duplicate_of(first)
-
-    def _may_have_ended_in_outage(self, answer: Acquisition) -> bool:
-        """Go by the holder's result, or without one, by whether it has renewed its lock since."""
-        run = self._run
-        if self._is_about_to_release(answer):
-            return True
-        can_read_results = result_readers(type(run.task), run.task.app) == "all"
-        has_readable_result = can_read_results and not run.is_result_ignored
-        if answer.is_kept or has_readable_result:
-            return False
-        renewed_at = time.time() - (run.options.lock_ttl - answer.look_in)
-        return renewed_at < (Waiting.from_headers(run.headers).away_since or 0.0)
 
     def _apply_policy(self, answer: Acquisition) -> Acquisition:
         """Apply the policy once: wait in the slot, requeue the run, or end it.
@@ -191,22 +157,27 @@ class ConflictHandler:
             The store's last answer, if the run got the lock or could not be requeued. A run that is
             requeued, skipped or failed leaves by an exception.
         """
-        conflict = self._conflict(answer)
+        conflict = self._describe(answer)
         self._policy = self._choose_policy(conflict)
         outcome = self._decide(conflict)
         if isinstance(outcome, Block):
             answer, conflict, outcome = self._wait_in_slot(answer, conflict, outcome)
-        if answer.is_acquired or self._call_outcome_hook(conflict, outcome):
+        if answer.is_acquired:
+            return answer
+        must_decide_again = self._call_outcome_hook(conflict, outcome)
+        if must_decide_again:
             return answer
         if not isinstance(outcome, Requeue):
             self._skip_or_fail(conflict, outcome)
         if self._run.delivery.was_woken:
             # The run is first in line and the lock is changing hands, so a short wait will probably
             # get it. If all runs blocked here, a long line would occupy every slot.
-            answer = self._block_briefly(answer, self._should_stop_waiting, MAX_BLOCKING_WAIT)
+            answer = self._block_briefly(answer, MAX_BLOCKING_WAIT, until=self._should_stop_waiting)
         elif self._has_lost_a_close_race(answer):
-            answer = self._block_briefly(answer, self._should_stop_waiting, CLOSE_RACE)
-        return answer if answer.is_acquired else self._requeue(answer, outcome)
+            answer = self._block_briefly(answer, CLOSE_RACE, until=self._should_stop_waiting)
+        if answer.is_acquired:
+            return answer
+        return self._requeue(answer, outcome)
 
     # --- waiting in the worker process ---
 
@@ -220,22 +191,18 @@ class ConflictHandler:
             return answer  # it will wait in line anyway, without blocking this process
         give_up_at = time.monotonic() + MAX_BLOCKING_WAIT
         while not answer.is_acquired and time.monotonic() < give_up_at:
-            if self._run.options.terms.seats:
-                answer, is_one_leaving = self._check_all_holders(answer)
-                if not is_one_leaving:
+            if self._run.options.terms.seats:  # it has a lock_limit
+                answer, is_one_finishing = self._check_all_holders(answer)
+                if not is_one_finishing:
                     break
                 answer = self._wait(give_up_at - time.monotonic())
-            elif self._is_about_to_release(answer):
+            elif is_about_to_release(self._run, answer):
                 has_left = partial(_has_left, answer.holder)
-                answer = self._block_briefly(answer, has_left, MAX_BLOCKING_WAIT)
+                answer = self._block_briefly(answer, MAX_BLOCKING_WAIT, until=has_left)
             else:
                 break
         if not answer.is_acquired and time.monotonic() >= give_up_at:
-            run = self._run
-            wait = _TimedOutWait(
-                run.parents[0], run.delivery.published_at, answer.holder.fencing_token
-            )
-            _LAST_TIMED_OUT.set(run.task, wait)
+            note_timeout(self._run, answer.holder)
         return answer
 
     def _wait_for_last_attempt(self) -> None:
@@ -244,12 +211,16 @@ class ConflictHandler:
         That attempt has yet to store RETRY, which would overwrite this run's final state (R6).
         """
         run = self._run
-        while holder := call_store(run, partial(run.locks.store.holder, run.key)):
-            if (holder.task_id, holder.state) != (run.id, "held"):
+        countdown = run.requeue_countdown
+        while True:
+            holder = call_store(run, partial(run.locks.store.holder, run.key))
+            if holder is None or holder.task_id != run.id or holder.state != "held":
                 return
-            message = self._log(self._conflict(Acquisition(False, holder)), Requeue(run.delay))
-            requeue(run, run.delay, run.waiting, LockHeldError(message, holder))
-            time.sleep(run.delay)  # it could not be requeued
+            conflict = self._describe(Acquisition(is_acquired=False, holder=holder))
+            message = self._log(conflict, Requeue(countdown))
+            reason = LockHeldError(message, holder)
+            requeue(run, countdown, run.waiting, reason)
+            time.sleep(countdown)  # requeue() returns only if it has failed
 
     def _check_all_holders(self, answer: Acquisition) -> tuple[Acquisition, bool]:
         """For a run with a limit: the store's last answer, and whether a holder's body is over.
@@ -268,11 +239,11 @@ class ConflictHandler:
             return answer, False  # the minimum hold time keeps seats taken after their bodies end
         (seats,) = call_store(run, partial(run.locks.store.seats, [run.key]))
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
-        if any(map(self._may_release_soon, held[-MAX_HOLDERS_CHECKED:])):
+        if any(may_release_soon(run, holder) for holder in held[-MAX_HOLDERS_CHECKED:]):
             return answer, True
         # A holder may have left in the meantime. Then its seat is free, or was handed to us.
-        taken = sum(seat.holder.task_id != run.id for seat in seats)
-        if taken < limit_in(run.own_lease.request.owner_token):
+        seats_of_others = [seat for seat in seats if seat.holder.task_id != run.id]
+        if len(seats_of_others) < limit_in(run.own_lease.request.owner_token):
             answer = acquire(run, answer.place)
         return answer, False
 
@@ -287,18 +258,18 @@ class ConflictHandler:
         A run polls like this if its own copy or retry holds the lock, and under the policies
         in which the latest call wins.
         """
-        time.sleep(self._poll_delay(answer, self._run.delay))
+        time.sleep(self._poll_delay(answer, self._run.requeue_countdown))
         self._attempts += 1
-        self._run.delay = requeue_delay(self._attempts)
+        self._run.requeue_countdown = requeue_delay(self._attempts)
         return acquire(self._run)
 
     def _block_briefly(
-        self, answer: Acquisition, should_stop: Callable[[Acquisition], bool], seconds: float
+        self, answer: Acquisition, seconds: float, until: Callable[[Acquisition], bool]
     ) -> Acquisition:
-        """Wait in line in the slot until the lock is ours, for ``seconds`` at most."""
+        """Wait in the slot for the lock, but only for ``seconds``, or ``until(answer)`` is true."""
         give_up_at = time.monotonic() + seconds
         left = seconds
-        while not answer.is_acquired and not should_stop(answer) and left > 0:
+        while not answer.is_acquired and not until(answer) and left > 0:
             answer = self._wait(left)
             left = give_up_at - time.monotonic()
         return answer
@@ -320,7 +291,7 @@ class ConflictHandler:
                 answer = self._wait(outcome.seconds)
             if answer.is_acquired:
                 return answer, conflict, outcome
-            conflict = self._conflict(answer)
+            conflict = self._describe(answer)
             next_outcome = self._decide(conflict)
             if not isinstance(next_outcome, Block):
                 return answer, conflict, next_outcome
@@ -328,16 +299,16 @@ class ConflictHandler:
 
     # --- deciding ---
 
-    def _conflict(self, answer: Acquisition) -> Conflict:
+    def _describe(self, answer: Acquisition) -> Conflict:
         """Describe the situation for the policy. Also updates ``run.waiting``."""
         run = self._run
-        waiting = self._waiting(answer)
+        waiting = self._updated_waiting(answer)
         run.waiting = waiting
         return Conflict(
             task_name=run.task.name,
             task_id=run.id,
             lock_key=run.key,
-            holder=_with_state(answer) if answer.is_kept else answer.holder,
+            holder=_holder_with_state(answer),
             is_holder_queued=self._is_kept_for_a_queued_run(answer),
             is_same_call=answer.is_same_call and run.delivery.is_alone,
             is_newest=answer.is_newest,
@@ -348,7 +319,7 @@ class ConflictHandler:
             is_eager=run.is_eager,
             can_requeue=run.can_requeue,
             requeues=waiting.requeues,
-            delay=run.delay,
+            delay=run.requeue_countdown,
             waited=waiting.seconds(),
             lock_wait_timeout=run.options.lock_wait_timeout,
             longest_wait=longest_wait(run.task.app),
@@ -357,7 +328,7 @@ class ConflictHandler:
             is_holder_over=is_kept_for_min_hold(answer),
         )
 
-    def _waiting(self, answer: Acquisition) -> Waiting:
+    def _updated_waiting(self, answer: Acquisition) -> Waiting:
         """The run's updated waiting state: since when it waits, and its place in line.
 
         The clock for ``lock_wait_timeout`` is reset if the run's own copy or retry holds the lock.
@@ -367,8 +338,9 @@ class ConflictHandler:
         if is_with_itself(self._run, answer):
             return waiting.uncounted()
         waiting = waiting.at_conflict(answer.place)
-        waits_out_pause = answer.is_paused and not self._run.is_eager
-        return waiting.uncounted() if waits_out_pause else waiting
+        if answer.is_paused and not self._run.is_eager:
+            return waiting.uncounted()
+        return waiting
 
     def _choose_policy(self, conflict: Conflict) -> Policy:
         """The policy for this conflict.
@@ -382,9 +354,10 @@ class ConflictHandler:
             return POLICIES["wait"]
         try:
             name = policy_name(options.on_conflict, conflict)
-            is_refused = callable(options.on_conflict) and name not in options.policy_names
-            reason = options.contradiction_with(name) if is_refused else ""
-            if not (reason or run.is_eager):  # an eager run needs nothing of the app
+            reason = ""  # why the task cannot have that policy
+            if callable(options.on_conflict) and name not in options.policy_names:
+                reason = options.contradiction_with(name)
+            if not reason and not run.is_eager:  # an eager run needs no result backend or broker
                 reason = options.unusable_policies.get(name, "")
             if reason:
                 raise ConfigurationError(
@@ -399,14 +372,20 @@ class ConflictHandler:
     def _decide(self, conflict: Conflict) -> Outcome:
         """The decision of the policy. A stopping worker requeues instead of waiting."""
         run = self._run
-        if not conflict.is_superseded:  # that names a run which may have ended long ago
-            warn_if_overdue(run.task, run.key, conflict.holder, run.task.request.timelimit)
+        if not conflict.is_superseded:  # then the "holder" may have ended long ago
+            time_limits = run.task.request.timelimit
+            warn_if_overdue(run.task, run.key, conflict.holder, time_limits)
         outcome = decide(self._policy, conflict, self._is_late_duplicate)
-        has_to_leave = isinstance(outcome, Block) and not run.is_eager and run.locks.is_stopping()
-        return Requeue(run.delay) if has_to_leave else outcome
+        if isinstance(outcome, Block) and not run.is_eager and run.locks.is_stopping():
+            return Requeue(run.requeue_countdown)
+        return outcome
 
     def _has_lost_a_close_race(self, answer: Acquisition) -> bool:
-        """See :data:`CLOSE_RACE`. A hot lock's holder is always new, so few runs may get here."""
+        """Whether another call has taken the lock just before this one: see :data:`CLOSE_RACE`.
+
+        A busy lock always has a new holder. So only a run that may be at the start of a burst
+        counts, or all runs would wait in their slots.
+        """
         run = self._run
         holder = answer.holder
         is_new = not (run.must_not_be_skipped or run.waiting.requeues)
@@ -415,39 +394,6 @@ class ConflictHandler:
             return False
         held_for = time.time() + run.locks.clock_ahead - holder.since
         return bool(holder.task_id and held_for < CLOSE_RACE)
-
-    def _is_about_to_release(self, answer: Acquisition) -> bool:
-        """Whether the holder in ``answer`` will release the lock in a moment."""
-        if self._run.options.policy.latest_wins or answer.is_kept:
-            return False
-        return not is_with_itself(self._run, answer) and self._may_release_soon(answer.holder)
-
-    def _may_release_soon(self, holder: Holder) -> bool:
-        """Whether a holder has stored its result, or is this run's parent and may be ending (R5).
-
-        Celery stores the result, and publishes the next steps, before it calls the hook that
-        releases the lock. This reads the result backend, unless the run waits anyway.
-        """
-        run = self._run
-        policy = self._run.options.on_conflict
-        if not holder.task_id or not holder.fencing_token:
-            return False
-        if holder.task_id == run.waiting.joined:
-            return False  # this run waits for the holder's outcome, and not for the lock
-        parent_id, _ = run.parents
-        last = _LAST_TIMED_OUT.get(run.task)
-        if parent_id is not None and holder.task_id == str(parent_id):
-            # A parent that sends a call is usually about to end, as in a chain. But it may also
-            # send thousands of calls and keep running. Once one of them has timed out waiting for
-            # it, those that it sent at the same moment don't wait.
-            is_same_burst = (
-                0 < run.delivery.published_at < last.published_at + MAX_BLOCKING_WAIT / 2
-            )
-            if not (last.parent_id == parent_id and is_same_burst):
-                return True
-        if run.options.is_workflow and last.holder_fencing_token == holder.fencing_token:
-            return False  # a workflow holds its lock long after its first task has stored a result
-        return policy != "wait" and is_finished(run.task, holder.task_id)
 
     def _should_stop_waiting(self, answer: Acquisition) -> bool:
         """Whether waiting in the slot is useless: no release is near, or the worker stops."""
@@ -473,18 +419,23 @@ class ConflictHandler:
             The store's answer, if the run got the lock after all, or could not be requeued.
         """
         run = self._run
-        conflict = self._conflict(answer)
+        conflict = self._describe(answer)
         waits_in_line = not run.options.policy.latest_wins and not conflict.is_with_itself
         # A parked run needs no countdown, because the main process wakes it when its turn comes.
         # But a retry for which the lock is kept has to poll, because no release would wake it.
         is_kept_for_it = answer.is_rate_limited and run.retries and run.options.may_be_kept
-        is_parked = waits_in_line and run.delivery.can_be_parked and not is_kept_for_it
-        countdown = 0.0 if is_parked else self._poll_delay(answer, outcome.countdown)
-        due_in = countdown
+        will_be_parked = waits_in_line and run.delivery.can_be_parked and not is_kept_for_it
+        countdown = 0.0
+        if not will_be_parked:
+            countdown = self._poll_delay(answer, outcome.countdown)
+        # If the first in line has come late, for lack of a slot, it may do so again. So the store
+        # has to keep its place for longer.
         late_by = self._seconds_overdue() if answer.is_first else 0.0
-        if late_by > DUE_FOR and not is_parked:
-            due_in += min(late_by, run.waiting.grace)  # or its place expires before it gets a slot
-        has_had_turn = run.delivery.was_woken or late_by > DUE_FOR
+        was_late_for_turn = late_by > DUE_FOR
+        due_in = countdown
+        if was_late_for_turn and not will_be_parked:
+            due_in += min(late_by, run.waiting.grace)
+        has_had_turn = run.delivery.was_woken or was_late_for_turn
         if has_had_turn and not answer.is_paused:
             run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
         is_place_recorded = answer.place is not None and answer.place.due_in == due_in
@@ -493,7 +444,7 @@ class ConflictHandler:
             answer = acquire(run, Place(waiting.place, waiting.served, due_in))
             if answer.is_acquired:
                 return answer
-            waiting = self._waiting(answer)
+            waiting = self._updated_waiting(answer)
         run.own_lease.stay_in_line()
         reason = LockHeldError(self._log(conflict, outcome), conflict.holder)
         requeue(run, countdown, waiting.with_logged(run.waiting.logged), reason)
@@ -512,15 +463,18 @@ class ConflictHandler:
         if answer.is_rate_limited:
             return min(delay, max(SHORTEST_DELAY, answer.look_in + 0.001))
         options = self._run.options
-        hold = options.lock_min_hold_from_start
-        left = 0.0
+        min_hold = options.lock_min_hold_from_start
+        hold_left = 0.0
         if is_kept_for_min_hold(answer):
-            left = answer.look_in + 0.001
-        elif hold and answer.holder.fencing_token:  # the holder may be done by then
-            left = answer.holder.since + hold - time.time()
-        return options.policy.delay_during_hold(delay, left, hold) if left > 0 else delay
+            hold_left = answer.look_in + 0.001
+        elif min_hold and answer.holder.fencing_token:  # the holder may be done by then
+            hold_left = answer.holder.since + min_hold - time.time()
+        if hold_left <= 0:
+            return delay
+        return options.policy.delay_during_hold(delay, hold_left, min_hold)
 
     def _call_outcome_hook(self, conflict: Conflict, outcome: Outcome) -> bool:
+        """Call the policy's ``on_outcome``. Returns whether the policy has to decide again."""
         policy = self._policy
         return isinstance(policy, ConflictHooks) and policy.on_outcome(self._run, conflict, outcome)
 
@@ -539,6 +493,10 @@ class ConflictHandler:
                 fail_downstream(run.task, held)
             raise held
         if isinstance(outcome, AnswerRepeat):
-            raise prepare_answer(run.task, Answered(message), outcome.value, run.is_result_ignored)
+            raise prepare_answer(
+                run.task, Answered(message), outcome.value, is_result_ignored=run.is_result_ignored
+            )
         error = DuplicateTaskError(message, conflict.holder)  # what the caller's .get() raises
-        raise prepare_skip(run.task, Skipped(message), error, run.is_result_ignored)
+        raise prepare_skip(
+            run.task, Skipped(message), error, is_result_ignored=run.is_result_ignored
+        )

@@ -26,14 +26,13 @@ def log_conflict(run: Run, policy: Policy, conflict: Conflict, outcome: Outcome)
     log_args = (run.task.name, run.id, shorten(run.key), whom)
     last_logged = run.waiting.logged
     if last_logged.startswith(outcome.name):
-        logger.debug(line, *log_args, extra=run.fields)
+        logger.debug(line, *log_args, extra=run.log_fields)
         is_first_long_wait = last_logged == outcome.name and conflict.waited > LONG_WAIT
-        harmless = {"", run.id, task_id_str(run.headers.get(AFTER))}
-        if is_first_long_wait and holder.task_id in {*map(task_id_str, run.parents)} - harmless:
+        if is_first_long_wait and _may_be_deadlocked(run, holder):
             warn_of_deadlock(run.task.name, run.id, run.key, holder)
             run.waiting = run.waiting.with_logged(f"{outcome.name}, in a circle")
         return line % log_args
-    logger.info(line, *log_args, extra=run.fields)
+    logger.info(line, *log_args, extra=run.log_fields)
     takes_holders_result = policy.shares_result and conflict.is_same_call
     if isinstance(outcome, Skip) or takes_holders_result:
         _warn_if_sent_by_holder(run, holder)
@@ -43,6 +42,15 @@ def log_conflict(run: Run, policy: Policy, conflict: Conflict, outcome: Outcome)
         how_long = {"waited": conflict.waited, "requeues": conflict.requeues}
         emit(lock_refused, run.task, run.options, run.id, run.key, **what, **how_long)
     return line % log_args
+
+
+def _may_be_deadlocked(run: Run, holder: Holder) -> bool:
+    """Whether the holder has sent this run, and so may be waiting for its result."""
+    ancestor_ids = [task_id_str(task_id) for task_id in run.parents]
+    is_ancestor = bool(holder.task_id) and holder.task_id in ancestor_ids
+    # Its own earlier attempt, or the workflow that it was sent to follow.
+    is_expected_holder = holder.task_id in (run.id, task_id_str(run.headers.get(AFTER)))
+    return is_ancestor and not is_expected_holder
 
 
 def _warn_if_sent_by_holder(run: Run, holder: Holder) -> None:
@@ -72,5 +80,5 @@ def _warn_if_sent_by_holder(run: Run, holder: Holder) -> None:
         run.task.name,
         holder.task_id,
         remedy,
-        extra=run.fields,
+        extra=run.log_fields,
     )

@@ -102,7 +102,7 @@ def _outcome_from_backend(run: Run, success: Holder) -> Outcome:
     if first.state is None and run.can_requeue and run.waiting.requeues < MOST_READS:
         reason = LockHeldError(f"Could not read the result of {success}", success)
         without_place = replace(run.waiting, place=0, served=0)
-        requeue(run, run.delay, without_place, reason)
+        requeue(run, run.requeue_countdown, without_place, reason)
     return SkipRepeat()
 
 

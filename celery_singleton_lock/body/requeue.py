@@ -66,7 +66,7 @@ def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError
             send(run.task.app, run.delivery, new_headers, is_last_try, to_front)
         except RequeueError as error:
             line = "Could not requeue task %s[%s]: %s"
-            logger.debug(line, run.task.name, run.id, error, extra=run.fields)
+            logger.debug(line, run.task.name, run.id, error, extra=run.log_fields)
             # The main process does nothing while the broker is down, so it cannot redeliver either.
             if isinstance(error, BrokerDownError):
                 may_redeliver_locally = False

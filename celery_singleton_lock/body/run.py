@@ -44,6 +44,26 @@ from .work import Work
 logger = get_logger(__name__)
 
 
+def _our_headers(request: Any) -> dict[str, Any]:
+    """This package's headers in a request."""
+    found: dict[str, Any] = {}
+    # Celery also copies each header to an attribute. If a header is itself named "headers", it
+    # hides the others, and only their attributes are left.
+    for source in (request.headers, vars(request)):
+        if not OWN.isdisjoint(source):
+            found.update((name, source[name]) for name in OWN if name in source)
+    return found
+
+
+def _delivery_of(request: Any) -> Delivery:
+    """What the main process has passed on; ``UNSEEN`` if it has not seen this request."""
+    delivery = (request.properties or {}).get(DELIVERY)
+    # Trust only a tuple, which the main process has made. A value from the wire is a list.
+    if isinstance(delivery, tuple):
+        return Delivery._make(delivery)
+    return UNSEEN
+
+
 class Run:
     """One execution of a task. :mod:`.start` acquires its lock, and :meth:`end` releases it.
 
@@ -79,7 +99,8 @@ class Run:
         retry_record: A retry has the window of its first attempt. This is the key under which its
             success is recorded for its own arguments too.
         started_at: With a window: when it got its lock, in seconds since the epoch.
-        shared: Empty, or the one value to return instead of calling the body, as under "join".
+        shared_result: Empty, or a tuple of the one value to return instead of calling the body, as
+            under "join".
         is_started: Whether ``before_start`` has been called for it.
         was_refused: Whether that has skipped, requeued or failed it, so that its body did not run.
         work: The ``Work`` of its body, if that can be stopped from outside; else ``None``.
@@ -100,7 +121,7 @@ class Run:
     window: Window | None = None
     retry_record = ""
     started_at = 0.0
-    shared: tuple[Any, ...] = ()
+    shared_result: tuple[Any, ...] = ()
     is_in_body = False
     is_replaced = False
     state: str | None = states.STARTED
@@ -124,24 +145,19 @@ class Run:
         self.parents = request.parent_id, request.root_id
         self.expires = request.expires
         self.may_expire = request.expires is not None
-        attributes = vars(request)
-        headers = dict(request.headers) if isinstance(request.headers, Mapping) else {}
-        request.headers = headers  # even if empty, or Celery would take our attribute for a header
-        # Celery copies each header to an attribute, and one named "headers" hides the others.
-        self.headers: dict[str, Any] = {}
-        for source in (headers, attributes):
-            if not OWN.isdisjoint(source):
-                self.headers.update((name, source[name]) for name in OWN if name in source)
-        delivery = (request.properties or {}).get(DELIVERY)
-        # Trust only a tuple, which the main process has made. A value from the wire is a list.
-        self.delivery = Delivery._make(delivery) if isinstance(delivery, tuple) else UNSEEN
-        self.waiting = Waiting.from_headers(self.headers) if HEADER in self.headers else NEVER
+        # A dict even if it is empty, or Celery would take our attribute for a header.
+        request.headers = dict(request.headers) if isinstance(request.headers, Mapping) else {}
+        self.headers = _our_headers(request)
+        self.delivery = _delivery_of(request)
+        self.waiting = NEVER
+        if HEADER in self.headers:
+            self.waiting = Waiting.from_headers(self.headers)
         if (request.delivery_info or {}).get("redelivered"):
             self.waiting = replace(self.waiting, is_redelivered=True)
-        # A step that has a lock of its own has two runs, but only one body.
+        # A workflow's step that has a lock of its own has two runs, but only one body.
         first_run = getattr(request, RUN, None)
         self.work: Work | None = getattr(first_run, "work", None)
-        # As a rule None, but a process may have been forked while an error was handled.
+        # For is_outcome_reported(). It is None, unless this process was forked in an except block.
         self._earlier_error = sys.exc_info()[1]
         setattr(request, RUN, self)
 
@@ -149,7 +165,9 @@ class Run:
     def of(cls, task: Any, request: Any = None) -> Run:
         """The run of the task's current ``request``. It is created on first use."""
         run = getattr(request or task.request, RUN, None)  # Celery makes attributes of any headers
-        return run if isinstance(run, cls) else cls(task)
+        if isinstance(run, cls):
+            return run
+        return cls(task)
 
     def clean_request(self) -> None:
         """Remove from the request what only the lock needs, so it is that of a plain task (R13).
@@ -167,7 +185,7 @@ class Run:
     def claimant(self, call: str = "") -> Claimant:
         """How the run identifies itself to the store. ``call`` is its call's fingerprint."""
         worker = self.task.request.hostname or socket.gethostname()
-        return Claimant(self.id, worker, os.getpid(), call)
+        return Claimant(self.id, worker, os.getpid(), call=call)
 
     @contextmanager
     def with_headers(self, headers: Mapping[str, Any]) -> Iterator[None]:
@@ -181,9 +199,14 @@ class Run:
             request.headers = before
 
     @property
-    def fields(self) -> dict[str, Any]:
+    def log_fields(self) -> dict[str, Any]:
         """The ``extra`` fields of its log records, for structured logging."""
         return {"task_name": self.task.name, "task_id": self.id, "lock_key": self.key}
+
+    @property
+    def has_inner_lock(self) -> bool:
+        """Whether its own workflow holds the task's lock, so that it takes a lock inside that."""
+        return self.key != self.named_key
 
     @property
     def is_result_ignored(self) -> bool:
@@ -198,7 +221,7 @@ class Run:
         return bool(self.retries or waiting.is_redelivered or has_waited)
 
     @cached_property
-    def delay(self) -> float:
+    def requeue_countdown(self) -> float:
         """Seconds until the next try, if the run is requeued now."""
         return requeue_delay(self.waiting.requeues)
 
@@ -215,7 +238,7 @@ class Run:
         task = self.task
         task_id = self.id
         key = self.key
-        token = self.own_lease.fencing_token
+        fencing_token = self.own_lease.fencing_token
         abort = None
         if self.options.on_lease_lost == "abort":
             abort = Abort.for_current_thread(getattr(task.run, "__code__", None))
@@ -230,12 +253,12 @@ class Run:
                 task.name,
                 task_id,
                 key,
-                token,
+                fencing_token,
                 extra=log_fields(task.name, task_id, key),
             )
 
         origin = Origin(task, self.options, task_id, at="start")
-        hold = Hold(self.locks, self.own_lease, self, origin, on_lost)
+        hold = Hold(self.locks, self.own_lease, owner=self, origin=origin, on_lost=on_lost)
         self._hold = hold
         self.locks.start_renewing(hold)
         return hold
@@ -253,7 +276,8 @@ class Run:
         Args:
             state: Its final state; ``None`` if Celery does not report one.
             retval: What the body has returned or raised.
-            is_reported: If not, a copy of its message has to run, or nobody would get a result.
+            is_reported: Whether Celery has stored the outcome. If not, the run does not count as a
+                success, so that a copy of its message can still give the caller a result.
         """
         if self._has_ended and RESERVED not in self.headers:
             return  # the second call: after_return came first, and this is task_postrun
@@ -272,7 +296,8 @@ class Run:
         if RESERVED in self.headers:  # the run has never started
             will_run_again = isinstance(retval, Requeued) or getattr(retval, "requeue", False)
             # Without a state, leave the reservation to the main process, which knows the outcome.
-            if not (will_run_again or state in (None, states.RETRY)):
+            is_final = state not in (None, states.RETRY)
+            if is_final and not will_run_again:
                 self.cancel_reservation()
 
     def pop_reserved_keys(self) -> list[str]:
@@ -284,20 +309,23 @@ class Run:
 
     def cancel_reservation(self) -> None:
         """Cancel the reservation that ``delay()`` made for this run, because it will not start."""
-        for reserved in self.pop_reserved_keys():
+        for key in self.pop_reserved_keys():
             # An earlier copy of the message may have run: do not cut its minimum hold short.
             min_hold = float(self.task.lock_min_hold_from_start or 0)
-            AppLocks.of(self.task.app).cancel(reserved, self.id, min_hold)
+            AppLocks.of(self.task.app).cancel(key, self.id, at_least_for=min_hold)
 
     def _note_success(self, window: Window) -> None:
         """Have the release record the success, or do so now if the run has no lock for that."""
         task_id, worker, pid, _ = self.claimant()
         lease = self.lease
-        holder = Holder(task_id, worker, pid, self.started_at, lease.fencing_token)
-        retry_key = "" if self.retry_record == window.key else self.retry_record
+        holder = Holder(
+            task_id, worker, pid, since=self.started_at, fencing_token=lease.fencing_token
+        )
+        retry_has_same_arguments = self.retry_record == window.key
+        retry_key = "" if retry_has_same_arguments else self.retry_record
         success = Success(window, holder, retry_key)
-        is_beside_record = self.key == self.named_key  # an inner lock may be on another server
-        if isinstance(lease, StoreLease) and not lease.is_over and is_beside_record:
+        # An inner lock may be on another server than the record, so its release cannot write that.
+        if isinstance(lease, StoreLease) and not lease.is_over and not self.has_inner_lock:
             lease.success = success
         else:
             record_success(self.task, success)
@@ -327,7 +355,7 @@ class Run:
                 "%s. Could not release %s, so it will expire after its TTL unless Redis recovers",
                 error,
                 lease.key,
-                extra=self.fields,
+                extra=self.log_fields,
             )
         self._is_released = True
 
@@ -336,8 +364,8 @@ class RunHooks:
     """How a feature takes part in :mod:`.start`. A task with the default options needs none.
 
     ``before_acquire`` and ``after_acquire`` may requeue the run, or call ``fail_downstream`` and
-    raise (R6). If they set ``run.shared``, the run returns that value, and later hooks and the body
-    are not called. No hook is called for a nested run, whose caller already holds the lock.
+    raise (R6). If they set ``run.shared_result``, the run returns that value, and later hooks and
+    the body are not called. No hook is called for a nested run, whose caller holds the lock.
     """
 
     def before_acquire(self, run: Run) -> None:

@@ -62,19 +62,19 @@ def acquire(run: Run, place: Place | None = None, seconds: float | None = None) 
 def acquire_on_deck(run: Run) -> Acquisition:
     """Acquire the lock as soon as its holder releases it, or return the run to the main process."""
     # A run that returns keeps its owner token. A late release would free the lock of its next try.
-    run.own_lease.retries = None
+    run.own_lease.retrier = None
     try:
         answer = acquire(run, PlaceOnDeck(run.waiting.place, run.waiting.served, due_in=0.0))
     except SoftTimeLimitExceeded:  # this process was frozen, and the limit is meant for the body
         raise RedeliverLocally("it was interrupted before its body", {}) from None
     except Requeued:  # the store is down, and the next try has another token
-        run.own_lease.retries = run.locks.hangs
+        run.own_lease.retrier = run.locks.hangs
         raise
     # A worker that stops parks no runs, so then the caller has to requeue a refused one.
     stays_here = answer.is_acquired or run.locks.is_stopping()
     has_expired = seconds_to_expiry(run.task, {"expires": run.expires}) <= 0
     if stays_here and not has_expired and run.locks.shared.deck.use(run.delivery.deck_ticket):
-        run.own_lease.retries = run.locks.hangs
+        run.own_lease.retrier = run.locks.hangs
         return answer
     run.own_lease.stay_in_line()  # if it has the lock, Run.end() releases that
     raise RedeliverLocally("its turn has not come", {})

@@ -68,7 +68,7 @@ class _RunWithWork(Protocol):
     work: Work | None
 
     @property
-    def fields(self) -> dict[str, Any]: ...
+    def log_fields(self) -> dict[str, Any]: ...
 
 
 class Work:
@@ -102,7 +102,7 @@ class Work:
         run: _RunWithWork | None = getattr(request, RUN, None)
         if run is None:
             return cls({})
-        run.work = run.work or cls(run.fields)
+        run.work = run.work or cls(run.log_fields)
         return run.work
 
     def holds_back(self, top: FrameType) -> bool:

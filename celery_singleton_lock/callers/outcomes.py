@@ -58,7 +58,10 @@ def prepare_answer(task: Any, ending: Answered, value: Any, is_result_ignored: b
     request = task.request
     if not is_result_ignored:
         task.backend.mark_as_done(request.id, value, request=request)
-    ending.result = value if request.is_eager else saferepr(value, task.resultrepr_maxsize)
+    if request.is_eager:
+        ending.result = value
+    else:  # it goes to the main process, which only shows it
+        ending.result = saferepr(value, task.resultrepr_maxsize)
     return ending
 
 
@@ -74,7 +77,7 @@ def fail_after_discarded(task: Any, request: Context) -> None:
         fail_downstream(task, error, states.REVOKED)
     finally:
         task.request_stack.pop()
-    _count_part(task, _Downstream(request, error, states.REVOKED))
+    _report_to_chord(task, _Downstream(request, error, states.REVOKED))
     request.chord = None
 
 
@@ -104,7 +107,7 @@ def fail_downstream(
     # Only after all outcomes are stored. When the last part of a header has ended, Celery fails the
     # chord's body, unless that has an outcome already.
     for step in steps:
-        _count_part(task, step)
+        _report_to_chord(task, step)
 
 
 def is_published_by_canvas(task_id: str | None, options: Mapping[str, Any]) -> bool:
@@ -121,7 +124,10 @@ def is_published_by_canvas(task_id: str | None, options: Mapping[str, Any]) -> b
     if request.get("task") == "celery.chord_unlock":
         return True
     body = request.chord
-    return isinstance(body, Mapping) and (body.get("options") or {}).get("task_id") == task_id
+    if not isinstance(body, Mapping):
+        return False
+    body_options = body.get("options") or {}
+    return bool(body_options.get("task_id") == task_id)
 
 
 class _Downstream(NamedTuple):
@@ -171,7 +177,9 @@ def _chord_body(
     member, error, state = part
     if not member.chord:
         return []
-    if interrupted not in ("", member.id) and state == states.REVOKED:
+    # If the member is the workflow's own task, then the chord is its caller's.
+    is_chord_of_interrupted_workflow = interrupted and interrupted != member.id
+    if is_chord_of_interrupted_workflow and state == states.REVOKED:
         body = member.chord
         member.chord = None
         return [(body, error, state)]
@@ -191,7 +199,7 @@ def _store(task: Any, step: _Downstream) -> None:
         )
 
 
-def _count_part(task: Any, step: _Downstream) -> None:
+def _report_to_chord(task: Any, step: _Downstream) -> None:
     """Report to the step's chord that this part has ended, as Celery does after a run."""
     request, error, state = step
     if request.chord and _claim_chord_part(task, request):
@@ -212,8 +220,10 @@ def _claim_chord_part(task: Any, part: Context) -> bool:
     try:
         client = task.backend.client
         key = task.backend.get_key_for_group(part.group, f".{part.id}")
-        # If redis-py has sent the first command twice, the token that is there is our own.
-        return bool(client.set(key, token, nx=True, ex=CHORD_CLAIM_TTL) or client.get(key) == token)
+        if client.set(key, token, nx=True, ex=CHORD_CLAIM_TTL):
+            return True
+        # If redis-py has sent that command twice, the token that is there is our own.
+        return bool(client.get(key) == token)
     except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
         logger.debug("Could not claim the chord part of task %s: %r", part.id, error)
         return True  # the result backend is no Redis, or is down

@@ -391,7 +391,7 @@ def _end_watch(task: Any, retval: Any, **_: Any) -> None:
     if isinstance(retval, Interrupted) and retval.error is None and watch.newer:
         line = "Task %s[%s] was interrupted by the newer task %s"
         log_args = task.name, run.id, escape(watch.newer.task_id)
-        logger.info(line, *log_args, extra=run.fields)
+        logger.info(line, *log_args, extra=run.log_fields)
         error = DuplicateTaskError(line % log_args, watch.newer)
         prepare_skip(task, retval, error, run.is_result_ignored)
 

@@ -183,7 +183,7 @@ def _wait_for_grace(run: Run, outcome: StoredOutcome) -> None:
     countdown = min(requeue_delay(waiting.requeues), left)
     line = "Task %s[%s] is still waiting for the result of task %s, although the lock is free"
     log_args = run.task.name, run.id, waiting.joined
-    logger.debug(line, *log_args, extra=run.fields)  # the start of the wait was logged at INFO
+    logger.debug(line, *log_args, extra=run.log_fields)  # the start of the wait was logged at INFO
     waiting = replace(waiting, free_for=waiting.free_for + countdown)
     requeue(run, countdown, waiting, LockHeldError(line % log_args))
 
@@ -210,14 +210,16 @@ def _outcome_with_lock(run: Run) -> StoredOutcome | None:
 
 
 def _adopt_outcome(run: Run, outcome: StoredOutcome) -> None:
-    """Give the run the joined run's outcome: raise its error, or put its value in ``run.shared``.
+    """Give the run the joined run's outcome: raise its error, or set ``run.shared_result``.
 
     Raises:
         Exception: The joined run's error. The tasks downstream of this run fail too.
     """
     log_args = run.task.name, run.id, run.waiting.joined
-    logger.info("Task %s[%s] finished with the result of task %s", *log_args, extra=run.fields)
+    logger.info("Task %s[%s] finished with the result of task %s", *log_args, extra=run.log_fields)
     if outcome.state == states.FAILURE:
         fail_downstream(run.task, outcome.result)
         raise outcome.result
-    run.shared = (outcome.result,)  # returned in place of the body's value, even if it is None
+    run.shared_result = (
+        outcome.result,
+    )  # returned in place of the body's value, even if it is None

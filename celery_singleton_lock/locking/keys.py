@@ -1,4 +1,4 @@
-"""From a call to its lock key: bound arguments, canonical form, digest. Pure.
+"""Derives the lock key of a call, and builds all other keys from it. Nothing here does any I/O.
 
 The key of ``shop.buy("anvil")`` looks like this::
 
@@ -91,8 +91,10 @@ def bucket_of(key: str) -> int:
     """The number of a key's bucket; 0 if a message has named a key without one."""
     _, _, after_prefix = key.partition("{")
     tag, _, _ = after_prefix.partition("}")
+    if not tag.isdecimal():
+        return 0
     # Only four digits, because a message may name a tag that is too long for int().
-    return int(tag[:4]) % BUCKETS if tag.isdecimal() else 0
+    return int(tag[:4]) % BUCKETS
 
 
 def revoked_key(prefix: str) -> str:
@@ -148,8 +150,10 @@ def call_key(
         KeyDerivationError: An argument has no canonical form, or it is not certain which argument
             ``lock_args`` names.
     """
-    if len(args) == parameters.arity and not kwargs and lock_args is None and are_plain(args):
-        values: CountedValues = dict(zip(parameters.names, args, strict=False))  # the usual call
+    values: CountedValues
+    are_all_positional = len(args) == parameters.arity and not kwargs
+    if are_all_positional and lock_args is None and are_plain(args):  # a shortcut for most calls
+        values = dict(zip(parameters.names, args, strict=False))
     else:
         values = counted_values(task_name, parameters, lock_args, args, kwargs)
     return values_key(prefix, lock_name, task_name, parameters, values)
@@ -174,8 +178,8 @@ def counted_values(
     kwargs: Mapping[str, Any],
 ) -> CountedValues:
     """The canonical forms of the values that go into the lock key. Plain ones stay as they are."""
-    is_by_position = len(args) == parameters.arity and not kwargs
-    if is_by_position and lock_args == parameters.names and are_plain(args):
+    are_all_positional = len(args) == parameters.arity and not kwargs
+    if are_all_positional and lock_args == parameters.names and are_plain(args):
         return list(args)  # as in lock(app, name, *args)
     bound = parameters.bind(args, kwargs)
     if lock_args is None and bound.fits and are_plain(bound.arguments.values()):
@@ -197,21 +201,28 @@ def key_with_headers(key: str, headers: Mapping[str, Any]) -> str:
     name, digest = name_and_digest(key)
     try:
         # Hash a string. The arguments of a call are a list or a dict, so the two cannot collide.
-        text = encode([digest, {header: _header_form(headers[header]) for header in headers}])
+        text = encode([digest, {header: _canonical_header(headers[header]) for header in headers}])
     except (NoCanonicalFormError, RecursionError, ValueError):
         reason = f"has a value for {' or '.join(headers)} that JSON cannot serialize"
         raise KeyDerivationError(name, "headers", reason) from None
-    return lock_key(key.partition("{")[0], name, text)
+    prefix, _, _ = key.partition("{")
+    return lock_key(prefix, name, text)
 
 
-def _header_form(value: Any) -> Any:
-    """An id counts as its text, because libraries, brokers and command lines convert headers."""
+def _canonical_header(value: Any) -> Any:
+    """The canonical form of a header's value.
+
+    Bytes, UUIDs and integers count as their text, because libraries, brokers and command lines
+    convert between those.
+    """
     if isinstance(value, bytes):
         return value.decode("utf-8", "surrogateescape")
     if isinstance(value, UUID):
         return str(value)
     form = canonical(value)
-    return encode(form) if isinstance(form, int) else form
+    if isinstance(form, int):
+        return encode(form)
+    return form
 
 
 def matches_lock_name(key: str, lock_name: str) -> bool:
@@ -290,7 +301,8 @@ def success_key(key: str, digest: str) -> str:
 
 def is_success_key(key: str) -> bool:
     """Whether :func:`success_key` has made this key."""
-    return key.partition("}:")[2].startswith("succeeded:")
+    _, _, after_bucket = key.partition("}:")
+    return after_bucket.startswith("succeeded:")
 
 
 def lock_of_call(key: str | None) -> str | None:
@@ -312,7 +324,16 @@ def call_digest(
     """
     # The digest in the lock key of a task that sets neither lock_name nor lock_args. The key prefix
     # is no part of the digest, so it can be empty.
-    return key_digest(call_key("", task_name, task_name, parameters, None, args, kwargs))
+    key = call_key(
+        prefix="",
+        lock_name=task_name,
+        task_name=task_name,
+        parameters=parameters,
+        lock_args=None,
+        args=args,
+        kwargs=kwargs,
+    )
+    return key_digest(key)
 
 
 def lock_told_by(key: str, prefix: str) -> str | None:
@@ -322,7 +343,9 @@ def lock_told_by(key: str, prefix: str) -> str | None:
     an override or a log of starts gives its lock key. Any other key gives ``None``, and so does a
     key of another app. The pause or override of a whole task gives a key with the digest ``*``.
     """
-    found = _LOCK_OF_KEY.match(key, len(prefix)) if key.startswith(prefix) else None
+    if not key.startswith(prefix):
+        return None
+    found = _LOCK_OF_KEY.match(key, pos=len(prefix))
     if found is None:
         return None
     tag, lock_of_line, lock_itself = found.groups()
@@ -405,24 +428,27 @@ class _BoundArguments:
         if lock_args is None:
             return self._all_values()
         if callable(lock_args):
-            return [self._form("lock_args(...)", value) for value in self._chosen(lock_args)]
-        return [self._form(name, self._argument(name)) for name in lock_args]
+            return [
+                self._canonical_form("lock_args(...)", value)
+                for value in self._call_lock_args(lock_args)
+            ]
+        return [self._canonical_form(name, self._value_of(name)) for name in lock_args]
 
     def _all_values(self) -> dict[str, Any]:
         """The canonical forms of all arguments, by name. Surplus ones go under ``*`` and ``**``."""
         values = self._bound.arguments
         if not are_plain(values.values()):
-            values = {name: self._form(name, value) for name, value in values.items()}
+            values = {name: self._canonical_form(name, value) for name, value in values.items()}
         if self._bound.more_args:
-            values["*"] = [self._form("*", value) for value in self._bound.more_args]
+            values["*"] = [self._canonical_form("*", value) for value in self._bound.more_args]
         if self._bound.more_kwargs:
             values["**"] = {
-                name: self._form(f"**{name}", value)
+                name: self._canonical_form(f"**{name}", value)
                 for name, value in self._bound.more_kwargs.items()
             }
         return values
 
-    def _form(self, argument: str, value: Any) -> Any:
+    def _canonical_form(self, argument: str, value: Any) -> Any:
         """The canonical form of an argument's value. An error names ``argument``, not the value."""
         try:
             return canonical(value)
@@ -437,7 +463,7 @@ class _BoundArguments:
             reason = f"contains a value whose conversion for the lock key raised {type_name(error)}"
         raise KeyDerivationError(self._task_name, argument, reason)
 
-    def _argument(self, name: str) -> Any:
+    def _value_of(self, name: str) -> Any:
         """The value that this call has for a name in ``lock_args``."""
         if name in self._kwargs and self._parameters.takes_by_name(name):
             return self._kwargs[name]
@@ -460,7 +486,7 @@ class _BoundArguments:
             self._task_name, name, "is listed in lock_args, but is missing from the call"
         )
 
-    def _chosen(self, lock_args: Callable[..., Any]) -> tuple[Any, ...]:
+    def _call_lock_args(self, lock_args: Callable[..., Any]) -> tuple[Any, ...]:
         """Call the user's ``lock_args`` with the arguments, and return its values as a tuple."""
         args, kwargs = self._parameters.for_callable(self._args, self._kwargs)
         try:

@@ -95,7 +95,7 @@ class LeaseRenewer:
         #: answers, even if the lease's run has ended.
         self._unanswered: RenewableLease | None = None
         self._refusals = Refusals("locks cannot be renewed and may expire")
-        self._is_silence_logged = False
+        self._is_outage_logged = False
 
     def start(self) -> None:
         """Start the thread early, so that a run need not wait for that when it gets its lock."""
@@ -118,7 +118,7 @@ class LeaseRenewer:
         If ``is_abandoned()``, the code that held the lock has ended without releasing it. Then the
         thread releases it.
         """
-        self._push(_Renewal(lease, on_lost, is_abandoned), RENEW_AFTER)
+        self._schedule(_Renewal(lease, on_lost, is_abandoned), RENEW_AFTER)
         if self._thread is None:
             self.start()
 
@@ -156,9 +156,8 @@ class LeaseRenewer:
                 self._release_abandoned(renewal)
                 continue
             store = renewal.lease.store
-            by_server.setdefault((store, store.server_of(renewal.lease.claim.key)), []).append(
-                renewal
-            )
+            server = store.server_of(renewal.lease.claim.key)
+            by_server.setdefault((store, server), []).append(renewal)
         for (store, _), due in by_server.items():
             self._renew(store, due)
 
@@ -182,13 +181,17 @@ class LeaseRenewer:
         The caller holds the mutex. During an outage with no lease to renew, the sleep ends in time
         for the next check whether the store is back.
         """
-        check_store_at = self._clock() + POLL_INTERVAL if self._unanswered else None
-        dues = (_first(queue).due for queue in self._queues.values() if queue)
-        first = min(dues, default=check_store_at)
-        self._wakes_at = self._clock() + IDLE if first is None else first
+        due_times = (_first(queue).due for queue in self._queues.values() if queue)
+        next_due = min(due_times, default=None)
+        if next_due is None and self._unanswered:
+            next_due = self._clock() + POLL_INTERVAL
+        if next_due is None:
+            self._wakes_at = self._clock() + IDLE
+        else:
+            self._wakes_at = next_due
         is_notified = self._changed.wait(max(0.0, self._wakes_at - self._clock()))
         self._wakes_at = -math.inf
-        return is_notified or first is not None or any(self._queues.values())
+        return is_notified or next_due is not None or any(self._queues.values())
 
     def _take_due(self) -> list[_Renewal]:
         """Remove the leases that are due from the schedule, and return those that are not over.
@@ -197,20 +200,20 @@ class LeaseRenewer:
         """
         now = self._clock()
         with self._mutex:
-            taken = self._pop(lambda due, _: due <= now)
+            taken = self._pop_due(now, early_by=0.0)
             if taken:
-                taken += self._pop(lambda due, interval: due - interval * RENEW_EARLY <= now)
+                taken += self._pop_due(now, early_by=RENEW_EARLY)
         return [renewal for renewal in taken if not renewal.lease.is_over]
 
-    def _pop(self, is_due: Callable[[float, float], bool]) -> list[_Renewal]:
-        """Remove and return the leases for which ``is_due(due time, renewal interval)`` is true.
+    def _pop_due(self, now: float, early_by: float) -> list[_Renewal]:
+        """Remove and return the leases that are due, or will be within that part of their interval.
 
         Each queue is sorted by due time, so only its front has to be checked.
         """
         popped = []
         for interval, queue in self._queues.items():
-            while queue and is_due(_first(queue).due, interval):
-                popped.append(queue.pop(next(iter(queue))))
+            while queue and _first(queue).due - interval * early_by <= now:
+                popped.append(queue.pop(_first(queue).lease))
         return popped
 
     def _renew(self, store: LockStore, due: list[_Renewal]) -> None:
@@ -222,7 +225,7 @@ class LeaseRenewer:
         try:
             answers: Sequence[bool] = store.renew_many([renewal.lease.claim for renewal in due])
         except Exception as error:  # noqa: BLE001 -- this thread has to survive
-            self._postpone(due, error, asked_at)
+            self._retry_later(due, error, asked_at)
             return
         is_all_answered = True
         for renewal, is_ours in zip(due, answers, strict=True):
@@ -230,15 +233,15 @@ class LeaseRenewer:
                 if not is_ours and self._restore(renewal):
                     continue
             except Exception as error:  # noqa: BLE001 -- this thread has to survive
-                self._postpone([renewal], error, asked_at)
+                self._retry_later([renewal], error, asked_at)
                 is_all_answered = False
                 continue
             renewal.lease.confirm(asked_at, is_ours)
             if renewal.lease.is_held:
-                self._push(renewal, RENEW_AFTER)
+                self._schedule(renewal, RENEW_AFTER)
             elif is_ours and not renewal.lease.is_over:
                 # The store said yes, but so late that the lease may have expired since. Ask again.
-                self._push(renewal, 0.0)
+                self._schedule(renewal, part_of_ttl=0.0)
             else:
                 self._report_lost(renewal)
         if is_all_answered:
@@ -257,7 +260,7 @@ class LeaseRenewer:
         if down is None or down.store is not store or not store.is_same_server(down.key, key):
             return
         self._unanswered = None
-        self._is_silence_logged = False
+        self._is_outage_logged = False
         self._refusals.note_success()
         logger.info("The lock store %s is available again; lock renewal has resumed", store)
         self._on_outage(None)
@@ -272,10 +275,10 @@ class LeaseRenewer:
             renewal.lease.store,
             renewal.lease.key,
         )
-        self._push(renewal, RENEW_AFTER)
+        self._schedule(renewal, RENEW_AFTER)
         return True
 
-    def _postpone(self, due: list[_Renewal], error: Exception, asked_at: float) -> None:
+    def _retry_later(self, due: list[_Renewal], error: Exception, asked_at: float) -> None:
         """After a failed renewal, schedule another try, or report an expired lease as lost.
 
         Only the first ``StoreError`` of an outage is passed to ``on_outage``. Each cause is logged
@@ -287,8 +290,8 @@ class LeaseRenewer:
         else:
             if error.is_refused:
                 self._refusals.log(error, *(renewal.lease.key for renewal in due))
-            elif not self._is_silence_logged:
-                self._is_silence_logged = True
+            elif not self._is_outage_logged:
+                self._is_outage_logged = True
                 line = "%s. Until it responds, locks cannot be renewed and may expire"
                 logger.warning(line, error)
             if not self._unanswered:
@@ -300,7 +303,7 @@ class LeaseRenewer:
             else:
                 # If the lease ends before the next try, the store is still asked once more before
                 # the loss is reported.
-                self._push(renewal, RETRY_AFTER)
+                self._schedule(renewal, RETRY_AFTER)
 
     def _release_abandoned(self, renewal: _Renewal) -> None:
         """Release an abandoned lease. A failure is only logged."""
@@ -316,7 +319,7 @@ class LeaseRenewer:
                 renewal.lease.key,
             )
 
-    def _push(self, renewal: _Renewal, part_of_ttl: float) -> None:
+    def _schedule(self, renewal: _Renewal, part_of_ttl: float) -> None:
         """Schedule a renewal after that fraction of the ttl, and wake the thread if need be."""
         interval = min(renewal.lease.ttl * part_of_ttl, LONGEST_INTERVAL)
         with self._mutex:

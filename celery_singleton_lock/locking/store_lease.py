@@ -26,7 +26,7 @@ from .stores.terms import PLAIN, Terms, with_urgency
 #: twice before the place would lapse.
 HEARTBEAT_INTERVAL = PLACE_LIVES / 3
 #: Seconds by which Redis may be late to end a blocking command: it looks ten times a second.
-BLOCKS_LATE_BY = 0.11
+REDIS_TIMER_SLACK = 0.11
 
 
 def new_owner_token(terms: Terms = PLAIN, urgency: int = 0) -> str:
@@ -54,13 +54,13 @@ class _State(Enum):
     RELEASED = auto()
 
 
-class Retries(Protocol):
-    """Sends a release again if the store does not answer: see ``Hangs``."""
+class Retrier(Protocol):
+    """Sends a release again if the store does not answer. ``app.hangs.Hangs`` is one."""
 
     def call_until_answered(
         self, key: str, operation: Callable[[], bool], seconds: float, can_wait: bool = False
     ) -> bool:
-        """Returns or raises what the first try does."""
+        """Return or raise what the first try does. A thread tries again for up to ``seconds``."""
 
 
 class StoreLease(Lease):
@@ -78,8 +78,8 @@ class StoreLease(Lease):
         on_freed: Called when this lease has released the lock, or has tried to and the
             store did not answer. It is not called after a loss.
         before_check: Called first by :meth:`check`, to raise an interruption that is due.
-        give_back: Called instead of the store's ``release``, with the same arguments, if it is set.
-        retries: If it is set, a release that fails is tried again for one ttl.
+        release_instead: If it is set, it is called in place of the store's ``release``.
+        retrier: If it is set, a release that fails is tried again for one ttl.
         success: If it is set, the release records it.
         fencing_token: 0 until the lock is acquired.
     """
@@ -87,11 +87,11 @@ class StoreLease(Lease):
     fencing_token = 0
     on_freed: Callable[[], object] = staticmethod(lambda: None)
     before_check: Callable[[], object] = staticmethod(lambda: None)
-    give_back: Callable[..., bool] | None = None
-    retries: Retries | None = None
+    release_instead: Callable[..., bool] | None = None
+    retrier: Retrier | None = None
     success: Success | None = None
-    #: Whether the store may still have a promise that :meth:`hold` has failed to cancel.
-    _has_stale_promise = False
+    #: Whether ``hold(0)`` has failed, so that the store may still keep the lock for a retry.
+    _has_stale_hold = False
 
     def __init__(
         self,
@@ -112,10 +112,12 @@ class StoreLease(Lease):
         self._holder: Holder | None = None
         self._epoch = ""
         self._server = ""
-        self._look_in = 0.0
-        self._is_timed = False
+        #: After a refusal: seconds until the lock may be free, even if no release wakes this run.
+        self._ask_again_in = 0.0
+        #: After a refusal: whether the lock is kept or rate limited, so that no release will come.
+        self._waits_only_for_time = False
         self._kept_since = 0.0
-        self._is_drowsy = False
+        self._may_doze_next = False
         self.pid = os.getpid()
         # release() runs in the body's thread, and the renewal thread calls confirm() and restore().
         # Without this mutex, restore() could recreate a lock that release() is freeing.
@@ -171,8 +173,10 @@ class StoreLease(Lease):
                 is_ours = self._store.renew(self.key, self._request.owner_token, self.ttl)
             except StoreError:
                 return True
-            if is_forked or not is_ours:
-                return not is_ours  # after a no, the renewal thread gets one, too, and reports it
+            if not is_ours:
+                return True  # the renewal thread will get the same answer, and report the loss
+            if is_forked:
+                return False
             self.confirm(asked_at, is_ours)
         return self.seems_lost
 
@@ -200,17 +204,15 @@ class StoreLease(Lease):
         self._place = place or self._place
         request = self._request
         if place:
-            key, owner_token, ttl, claimant, _, reserved, generation, mark = request
-            request = LockRequest(
-                key, owner_token, ttl, claimant, place, reserved, generation, mark
-            )
+            request = request._replace(place=place)
         asked_at = self._clock()
-        before, self._state = self._state, _State.ASKED
+        state_before = self._state
+        self._state = _State.ASKED
         try:
             answer = self._ask(request)
         except StoreError as error:
             if error.is_unsent:
-                self._state = before  # nothing was sent, so there may be nothing to release
+                self._state = state_before  # nothing was sent, so there may be nothing to release
             raise
         return self._apply_reply(answer, asked_at)
 
@@ -228,8 +230,8 @@ class StoreLease(Lease):
             generation = generation._replace(number=answer.generation)
             self._request = self._request._replace(generation=generation)
         if not answer.is_acquired:
-            self._look_in = answer.look_in
-            self._is_timed = answer.is_kept or answer.is_rate_limited
+            self._ask_again_in = answer.look_in
+            self._waits_only_for_time = answer.is_kept or answer.is_rate_limited
             self._place = answer.place
             self._kept_since = answer.kept_since
             self._state = _State.IN_LINE if answer.place else _State.REFUSED
@@ -266,33 +268,37 @@ class StoreLease(Lease):
         """
         place = self._place
         # The store hands the lock only to a run that is in line, and not noted as in its queue.
-        is_awake = place and place.number > 0 and place.due_in is None
-        if is_awake and seconds > 0 and not self._doze(seconds):
-            self._await_turn(min(seconds, HEARTBEAT_INTERVAL, self._look_in + 0.001))
+        can_be_woken = place and place.number > 0 and place.due_in is None
+        if not can_be_woken or seconds <= 0:
+            return
+        has_dozed = self._doze(seconds)
+        if not has_dozed:
+            self._await_turn(min(seconds, HEARTBEAT_INTERVAL, self._ask_again_in + 0.001))
 
     def _doze(self, seconds: float) -> bool:
-        """Sleep for as long as the store allows, and return whether it has allowed any.
+        """Sleep without a heartbeat for as long as the store allows. Returns whether it has.
 
         Only a manual lock dozes, because a run has to notice that its worker stops. It stays alert
         for one wait before each doze, so a line that moves costs no further round trip.
         """
         store = self._store
         request = self._request
-        may_doze = self._is_drowsy and not request.claimant.task_id
+        is_manual_lock = not request.claimant.task_id
+        may_doze = is_manual_lock and self._may_doze_next
         if may_doze and self._kept_since:
             # After a restart, the caller has to look whether the lock is orphaned.
             may_doze = store.outlived(self.key, self._kept_since) is None
         has_dozed = may_doze and store.doze(self.key, request.owner_token, seconds)
-        self._is_drowsy = not has_dozed
+        self._may_doze_next = not has_dozed
         return has_dozed
 
     def _await_turn(self, seconds: float) -> None:
         """Sleep until the store wakes this run. Wake up on time if only time has to pass."""
-        if self._is_timed and self._store.is_shared_between_processes:
-            if self._look_in <= BLOCKS_LATE_BY:
+        if self._waits_only_for_time and self._store.is_shared_between_processes:
+            if self._ask_again_in <= REDIS_TIMER_SLACK:
                 time.sleep(seconds)
                 return
-            seconds = min(seconds, self._look_in - BLOCKS_LATE_BY)
+            seconds = min(seconds, self._ask_again_in - REDIS_TIMER_SLACK)
         self._store.await_turn(self.key, self._request.owner_token, seconds)
 
     @property
@@ -386,9 +392,9 @@ class StoreLease(Lease):
         Raises:
             StoreError: The store did not answer.
         """
-        self._has_stale_promise = not seconds
+        self._has_stale_hold = not seconds
         is_ours = self._store.hold(self.key, self._request.owner_token, seconds)
-        self._has_stale_promise = False
+        self._has_stale_hold = False
         return is_ours
 
     def release(self, has_succeeded: bool = False) -> bool:
@@ -404,20 +410,22 @@ class StoreLease(Lease):
             StoreError: The store did not answer. The lock expires, unless a retry frees it.
         """
         with self._release_mutex:
-            before = self._state
-            if before in (_State.NEW, _State.REFUSED, _State.RELEASED):
+            state_before = self._state
+            if state_before in (_State.NEW, _State.REFUSED, _State.RELEASED):
                 return False
             # From here on, a refused renewal is no loss. If a signal interrupts the call below,
             # this state remains, and release() can be called again.
             self._state = _State.RELEASING
-        was_held = before in (_State.HELD, _State.LOST)
-        release = partial(self._send_release, self._request.mark if has_succeeded else None)
+        was_held = state_before in (_State.HELD, _State.LOST)
+        success_mark = self._request.mark if has_succeeded else None
+        release = partial(self._send_release, success_mark)
         try:
-            if self.retries:
-                # A server that hangs reads a run's release before what its duplicates send later.
-                is_of_run = self.fencing_token and self._request.claimant.task_id
-                is_freed = self.retries.call_until_answered(
-                    self.key, release, self.ttl, can_wait=not is_of_run
+            if self.retrier:
+                # A task's release is sent even to a server that hangs. When that recovers, it reads
+                # the release before the requests that the task's duplicates have sent later.
+                is_held_by_task = self.fencing_token and self._request.claimant.task_id
+                is_freed = self.retrier.call_until_answered(
+                    self.key, release, seconds=self.ttl, can_wait=not is_held_by_task
                 )
             else:
                 is_freed = release()
@@ -426,18 +434,19 @@ class StoreLease(Lease):
             if was_held:
                 self.on_freed()
             raise
-        self._state = _State.LOST if was_held and not is_freed else _State.RELEASED
+        was_lost = was_held and not is_freed
+        self._state = _State.LOST if was_lost else _State.RELEASED
         if is_freed:
             self.on_freed()
         return is_freed
 
     def _send_release(self, mark: Mark | None) -> bool:
         owner_token = self._request.owner_token
-        if self._has_stale_promise and not self.give_back:
+        if self._has_stale_hold and not self.release_instead:
             self.hold(0.0)  # or the lock would wait for a retry that was never sent
         if self.success:
             store = cast(KnowsCalls, self._store)
             return store.record_and_release(self.success, self.key, owner_token, mark)
-        release = self.give_back or self._store.release
-        may_wait = self._place is not None
-        return release(self.key, owner_token, self.at_least_for, may_wait, mark)
+        release = self.release_instead or self._store.release
+        may_be_in_line = self._place is not None
+        return release(self.key, owner_token, self.at_least_for, may_be_in_line, mark)

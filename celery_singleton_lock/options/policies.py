@@ -221,7 +221,9 @@ class Policy:
     def decide(self, conflict: Conflict) -> Outcome:
         """What becomes of the run, unless the rules of :func:`decide` overrule it."""
         left = conflict.left()
-        return Requeue(min(conflict.delay, left)) if left > 0 else _waited_too_long(conflict)
+        if left <= 0:
+            return _waited_too_long(conflict)
+        return Requeue(countdown=min(conflict.delay, left))
 
     def explain_ending(self, error: LockHeldError) -> str:
         """For ``celery singleton why``: a reason of its own for this stored error; else empty."""
@@ -230,12 +232,16 @@ class Policy:
     def delay_during_hold(self, delay: float, left: float, min_hold: float) -> float:
         """When a polling run asks again, if the holder's minimum hold ends in ``left`` seconds.
 
-        By default it comes for the end of the last hold within its usual ``delay``, because
-        otherwise a whole crowd would come for each.
+        With other runs waiting, a hold ends every ``min_hold`` seconds from then on. The run aims
+        for the last such moment within its usual ``delay``. If all runs aimed for the first, they
+        would all come at once.
         """
         if left >= delay:
             return delay
-        return delay - (delay - left) % min_hold if min_hold else left
+        if not min_hold:
+            return left
+        since_last_end = (delay - left) % min_hold
+        return delay - since_last_end
 
 
 class _SkipPolicy(Policy):
@@ -278,8 +284,10 @@ def policy_name(on_conflict: OnConflict, conflict: Conflict) -> str:
     """
     if conflict.is_paused:
         return "wait"
-    name = on_conflict(conflict) if callable(on_conflict) else on_conflict
-    if callable(on_conflict) and name not in names_for_callables():
+    if not callable(on_conflict):
+        return on_conflict
+    name = on_conflict(conflict)
+    if name not in names_for_callables():
         raise ConfigurationError(
             f"The on_conflict callable of task {conflict.task_name} returned {name!r}, but it "
             f"must return one of {', '.join(map(repr, names_for_callables()))}"
@@ -305,27 +313,36 @@ def decide(policy: Policy, conflict: Conflict, is_late_duplicate: bool = False) 
     if conflict.is_superseded:
         return Superseded()
     waits_for_pause = conflict.is_paused and not conflict.is_eager
-    has_to_wait = conflict.is_with_itself or waits_for_pause
-    outcome = Requeue(conflict.delay) if has_to_wait else policy.decide(conflict)
-    is_exempt = policy.drops_duplicates and conflict.was_let_in_before and not is_late_duplicate
-    must_not_end = conflict.was_under_way or is_exempt
-    if isinstance(outcome, (Skip, Fail)) and must_not_end:
+    if conflict.is_with_itself or waits_for_pause:
+        return _how_to_wait(conflict, Requeue(conflict.delay))
+    outcome = policy.decide(conflict)
+    has_waited = policy.drops_duplicates and conflict.was_let_in_before and not is_late_duplicate
+    must_run = conflict.was_under_way or has_waited
+    if must_run and isinstance(outcome, (Skip, Fail)):
         outcome = Requeue(conflict.delay)
-    if conflict.waited >= conflict.longest_wait and not has_to_wait:
-        # For tests. It also ends a retry and a "rerun" call, whose waiting has no other limit.
-        return _waited_too_long(conflict) if isinstance(outcome, Requeue) else outcome
-    can_requeue = conflict.can_requeue and not conflict.is_eager
-    if not isinstance(outcome, Requeue) or can_requeue:
+    if not isinstance(outcome, Requeue):
         return outcome
-    if not conflict.is_eager:
-        # The release wakes the run, so it need not look again soon. Only a lock_wait_timeout that
-        # is nearly over makes the wait shorter.
-        is_short = outcome.countdown < conflict.delay
-        return Block(outcome.countdown if is_short else LONGEST_DELAY)
-    if conflict.is_with_itself or conflict.is_holder_queued:
-        return Fail("an eager task cannot be requeued to wait for the lock")
-    left = conflict.left(DEFAULT_BLOCKING_TIMEOUT)
-    return Block(left) if left > 0 else _waited_too_long(conflict)
+    if conflict.waited >= conflict.longest_wait:
+        # For tests. It also ends a retry and a "rerun" call, whose waiting has no other limit.
+        return _waited_too_long(conflict)
+    return _how_to_wait(conflict, outcome)
+
+
+def _how_to_wait(conflict: Conflict, requeue: Requeue) -> Outcome:
+    """``requeue`` if that is possible. Otherwise the run waits in its slot, or fails."""
+    if conflict.is_eager:
+        if conflict.is_with_itself or conflict.is_holder_queued:
+            return Fail("an eager task cannot be requeued to wait for the lock")
+        left = conflict.left(default=DEFAULT_BLOCKING_TIMEOUT)
+        if left <= 0:
+            return _waited_too_long(conflict)
+        return Block(seconds=left)
+    if conflict.can_requeue:
+        return requeue
+    is_timeout_near = requeue.countdown < conflict.delay  # lock_wait_timeout has shortened it
+    if is_timeout_near:
+        return Block(seconds=requeue.countdown)
+    return Block(seconds=LONGEST_DELAY)  # the release wakes the run, so it need not look sooner
 
 
 def _waited_too_long(conflict: Conflict) -> Fail:

@@ -48,11 +48,11 @@ from .unsent import can_deduplicate, if_failed, if_held_back, stop_deduplicating
 logger = get_logger(__name__)
 
 #: Seconds that a publish waits for the release of a lock if the holder's result is stored already.
-LEAVING_FOR = 0.2
+RELEASE_TIMEOUT = 0.2
 POLL_INTERVAL = 0.01
 
 #: Options that only a member of a canvas has. If it were not published, the canvas would hang.
-_AWAITED = ("chain", "chord", "group_id", "group_index")
+_CANVAS_OPTIONS = ("chain", "chord", "group_id", "group_index")
 
 
 class Call(NamedTuple):
@@ -117,12 +117,15 @@ class Call(NamedTuple):
         # The fingerprint may reuse the digest of the arguments that is in the key. So pass no
         # pinned key: the first attempt may have had other arguments.
         key = "" if self.is_key_pinned else self.key
-        summary = self.options.call_fingerprint(
+        fingerprint = self.options.call_fingerprint(
             key, self.args, self.kwargs, is_result_ignored, may_expire
         )
-        claimant = QueuedCall(task_id_str(task_id), socket.gethostname(), os.getpid(), summary)
+        claimant = QueuedCall(
+            task_id_str(task_id), socket.gethostname(), os.getpid(), call=fingerprint
+        )
         claimant.leaves_lock_free = self.options.reserves_only_call
-        if digest := summary.lstrip(UNSTORED + UNSURE):
+        digest = fingerprint.lstrip(UNSTORED + UNSURE)  # those two flags stand before it
+        if digest:
             claimant.own_key = first_call_key(lock_key, digest)
             claimant.yields_to_any = self.options.policy.drops_duplicates
         return claimant
@@ -145,7 +148,10 @@ class PublishHooks:
 
 
 def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
-    """Whether the caller would derive the lock key only to check a call that surely has one."""
+    """Whether the caller can save itself deriving the lock key.
+
+    It otherwise does so at least to check the arguments. That cannot fail for plain values.
+    """
     if options.lock_scope in DEDUPLICATING_SCOPES or options.hooks(PublishHooks):
         return False  # the caller itself uses the key
     if options.effective_lock_args is not None or options.lock_headers:
@@ -155,16 +161,18 @@ def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     if "__type__" in kwargs:  # Celery's JSON may take these keywords for one typed value
         return False
     values = *args, *kwargs.values()
-    # An integer with thousands of digits has no key.
-    return are_plain(values) and not [v for v in values if type(v) is int and v.bit_length() > 64]
+    for value in values:
+        if type(value) is int and value.bit_length() > 64:
+            return False  # one with thousands of digits has no key
+    return are_plain(values)
 
 
-def signed(message: Mapping[str, Any]) -> dict[str, Any]:
+def with_message_id(message: Mapping[str, Any]) -> dict[str, Any]:
     """A message's options with an id, which all copies of this message and no other will have."""
     return {**message, "message_id": message.get("message_id") or new_message_id()}
 
 
-def is_settled_at_start(message: Mapping[str, Any]) -> bool:
+def is_always_published(message: Mapping[str, Any]) -> bool:
     """Whether a call is published in any case, so that only its run asks for the lock.
 
     That is so for these calls:
@@ -176,7 +184,7 @@ def is_settled_at_start(message: Mapping[str, Any]) -> bool:
     Args:
         message: The options of ``apply_async``, ``task_id``, ``link`` and ``link_error`` included.
     """
-    for name in _AWAITED:
+    for name in _CANVAS_OPTIONS:
         if message.get(name) is not None:
             return True
     return bool(message.get("task_id") or message.get("link") or message.get("link_error"))
@@ -209,23 +217,24 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
     Raises:
         DuplicateTaskError: The call is a duplicate, and the policy is "fail".
     """
-    if features := call.options.hooks(PublishHooks):
+    features = call.options.hooks(PublishHooks)
+    if features:
         headers = dict(message.get("headers") or {})
         for feature in features:
             feature.on_publish(call, headers)
             message = feature.message_options(task, call, message)
         message = {**message, "headers": headers}
     if call.options.answers_late_repeats:
-        message = signed(message)  # already now, because its id says when it is due
+        message = with_message_id(message)  # already now, because its id says when it is due
 
-    def send_signed(**more: Any) -> Any:
-        return send(**signed({**message, **more}))
+    def send_with_id(**more: Any) -> Any:
+        return send(**with_message_id({**message, **more}))
 
-    if not call.is_to_be_reserved or is_settled_at_start(message):
-        return send_signed()
+    if not call.is_to_be_reserved or is_always_published(message):
+        return send_with_id()
     if not (_can_reserve(task.app, call.options) and can_deduplicate(task)):
-        return send_signed()
-    return _reserve_and_send(task, call, message, send_signed)
+        return send_with_id()
+    return _reserve_and_send(task, call, message, send_with_id)
 
 
 def _reserve_and_send(
@@ -238,17 +247,22 @@ def _reserve_and_send(
     """
     locks = AppLocks.of(task.app)
     named_key = locks.address.key_prefix + call.key
-    lock_key = named_key if is_outside_workflow() else lock_keys(task.app, named_key).taken
+    lock_key = named_key
+    if not is_outside_workflow():  # if the caller's workflow holds that lock, this is an inner one
+        lock_key = lock_keys(task.app, named_key).taken
     key = reserved_key(call.options, lock_key)
     task_id = _new_task_id()
     claimant = call.claimant(
-        lock_key, task_id, ignores_result(task, message), _may_expire(task, message)
+        lock_key,
+        task_id,
+        is_result_ignored=ignores_result(task, message),
+        may_expire=_may_expire(task, message),
     )
-    is_beside_record = lock_key == named_key  # an inner lock may be on another server
-    if call.options.answers_late_repeats and claimant.own_key and is_beside_record:
-        record = success_key(lock_key, key_digest(claimant.own_key))
+    is_inner_lock = lock_key != named_key  # it may be on another server than the window's record
+    if call.options.answers_late_repeats and claimant.own_key and not is_inner_lock:
+        record_key = success_key(lock_key, key_digest(claimant.own_key))
         due_us = round(_due_time(task, message) * 1_000_000)
-        claimant.window = new_window(call.options, record, due_us)
+        claimant.window = new_window(call.options, record_key, due_us)
     keys = claimant.possible_keys(key)  # until the store has said which it has reserved
     if not keys:
         return send()
@@ -268,15 +282,26 @@ def _reserve_and_send(
             return send()
         if not reservation.is_reserved:
             if reservation.is_running:
-                limits = message.get("time_limit"), message.get("soft_time_limit")
-                warn_if_overdue(task, lock_key, reservation.holder, limits)
-            return _first_result(task, call.options, key, message, reservation)
+                time_limits = message.get("time_limit"), message.get("soft_time_limit")
+                warn_if_overdue(task, lock_key, reservation.holder, time_limits)
+            return _refuse_duplicate(task, call.options, key, message, reservation)
         keys = [reservation.key or key]
-    headers = {**(message.get("headers") or {}), **reservation_headers(keys)}
-    # If the message gets through after all, its run asks for the lock.
-    cancel = partial(cancel_keys, locks, keys, task_id)
+    return _send_reserved(task, task_id, keys, message, send)
 
-    def give_up() -> None:
+
+def _send_reserved(
+    task: Any,
+    task_id: str,
+    keys: Sequence[str],
+    message: Mapping[str, Any],
+    send: Callable[..., Any],
+) -> Any:
+    """Publish a call for which ``keys`` are reserved. Free them if its message is not sent."""
+    headers = {**(message.get("headers") or {}), **reservation_headers(keys)}
+    # That is safe even if the message gets through after all, because its run asks for the lock.
+    cancel = partial(cancel_keys, AppLocks.of(task.app), keys, task_id)
+
+    def give_up() -> None:  # a base class holds messages back, for example until a commit
         stop_deduplicating(task)
         cancel()
 
@@ -300,14 +325,18 @@ def reserved_key(options: LockOptions, lock_key: str) -> str:
 
     ``"one_queued_one_running"`` has a second key for the queued run, while another holds the lock.
     """
-    return queued_key(lock_key) if options.lock_scope == "one_queued_one_running" else lock_key
+    if options.lock_scope == "one_queued_one_running":
+        return queued_key(lock_key)
+    return lock_key
 
 
 def seconds_until(app: Any, eta: Any, countdown: Any) -> float:
     """Seconds until a message with these options is due, as Celery reads them."""
     if countdown:  # with a countdown of 0, Celery keeps the eta
         return max(0.0, float(countdown))
-    return _seconds_until_moment(app, eta) if eta is not None else 0.0
+    if eta is None:
+        return 0.0
+    return _seconds_until_moment(app, eta)
 
 
 def _seconds_until_moment(app: Any, moment: Any) -> float:
@@ -319,12 +348,12 @@ def _seconds_until_moment(app: Any, moment: Any) -> float:
 
 
 def _due_time(task: Any, message: Mapping[str, Any]) -> float:
-    """When the call of a signed message is due, in seconds since the epoch."""
+    """When the call of a message with an id is due, in seconds since the epoch."""
     published_at = publish_time(read_message_id(message)) or time.time()
     return published_at + seconds_until(task.app, message.get("eta"), message.get("countdown"))
 
 
-def _life(task: Any, options: LockOptions, message: Mapping[str, Any]) -> float:
+def _reservation_ttl(task: Any, options: LockOptions, message: Mapping[str, Any]) -> float:
     """Seconds that a reservation lives if its message is lost."""
     seconds = seconds_until(task.app, message.get("eta"), message.get("countdown"))
     seconds += options.lock_reservation_ttl
@@ -337,11 +366,9 @@ def seconds_to_expiry(task: Any, message: Mapping[str, Any]) -> float:
     expires = message.get("expires", task.expires)
     if expires is None:
         return math.inf
-    return (
-        float(expires)
-        if isinstance(expires, (int, float))
-        else _seconds_until_moment(task.app, expires)
-    )
+    if isinstance(expires, (int, float)):
+        return float(expires)
+    return _seconds_until_moment(task.app, expires)
 
 
 def _new_task_id() -> str:
@@ -367,20 +394,24 @@ def _reserve(
 
     Returns ``None`` if other runs have its keys, but the call has to be published all the same.
     """
-    seconds = _life(task, call.options, message)
-    give_up_at = time.monotonic() + LEAVING_FOR
+    seconds = _reservation_ttl(task, call.options, message)
+    give_up_at = time.monotonic() + RELEASE_TIMEOUT
     while True:
         reservation = locks.hangs.call(key, partial(locks.store.reserve, key, claimant, seconds))
         holder = reservation.holder
         if reservation.is_reserved:
             return reservation
-        its_key = reservation.key or key
-        kept = KeptLock(its_key, holder, reservation.kept_since, reservation.is_stored)
+        kept = KeptLock(
+            reservation.key or key,
+            holder,
+            since=reservation.kept_since,
+            is_stored=reservation.is_stored,
+        )
         if release_if_orphaned(locks, task, call.options, kept):
             continue  # the key was kept for a run that has ended, and is free now
-        if its_key == claimant.own_key and _release_if_revoked(locks, task, kept):
+        if kept.key == claimant.own_key and _release_if_revoked(locks, task, kept):
             continue
-        if _covers(task, call.options, message, reservation):
+        if _is_duplicate_of_holder(task, call.options, message, reservation):
             if not reservation.is_running or not is_finished(task, holder.task_id):
                 return reservation
             # The holder's result is stored, and its lock is about to be free. If the caller knows
@@ -390,7 +421,9 @@ def _reserve(
                 continue
             if claimant.window and _is_unrecorded_success(task, claimant.window, reservation):
                 return reservation
-        if not claimant.rule_out(reservation):
+        # That run does not make this call unnecessary, so ask again with it ruled out.
+        can_ask_again = claimant.rule_out(reservation)
+        if not can_ask_again:
             return None
 
 
@@ -411,10 +444,12 @@ def _release_if_revoked(locks: AppLocks, task: Any, kept: KeptLock) -> bool:
     if result_readers(type(task), task.app) != "all":
         return False
     task_id = kept.holder.task_id
-    return stored_state(task, task_id) == states.REVOKED and locks.store.cancel(kept.key, task_id)
+    if stored_state(task, task_id) != states.REVOKED:
+        return False
+    return locks.store.cancel(kept.key, task_id)
 
 
-def _covers(
+def _is_duplicate_of_holder(
     task: Any, options: LockOptions, message: Mapping[str, Any], refusal: Reservation
 ) -> bool:
     """Whether the run that the store has named makes this call unnecessary."""
@@ -428,7 +463,7 @@ def _covers(
     will_holder_run = refusal.is_running or refusal.is_sure
     if not will_holder_run and not _may_expire(task, message):
         return False  # the earlier run may never start, and this call has to run
-    return options.on_conflict == "fail" or _has_an_answer(task, message, refusal)
+    return options.on_conflict == "fail" or _can_get_holders_result(task, message, refusal)
 
 
 def _is_current_run(app: Any, task_id: str) -> bool:
@@ -436,7 +471,9 @@ def _is_current_run(app: Any, task_id: str) -> bool:
     return current is not None and task_id_str(current.request.id) == task_id
 
 
-def _has_an_answer(task: Any, message: Mapping[str, Any], reservation: Reservation) -> bool:
+def _can_get_holders_result(
+    task: Any, message: Mapping[str, Any], reservation: Reservation
+) -> bool:
     """Whether this caller will be able to get the holder's result, if it wants one at all."""
     task_id = reservation.holder.task_id
     if ignores_result(task, message) or eager_result(task.app, task_id):
@@ -465,7 +502,7 @@ def _warn_of_rpc(task: Any) -> None:
         )
 
 
-def _first_result(
+def _refuse_duplicate(
     task: Any, options: LockOptions, key: str, message: Mapping[str, Any], refusal: Reservation
 ) -> SingletonResult:
     """Refuse to publish a duplicate: send ``lock_refused``, and return the earlier run's result.
@@ -475,7 +512,16 @@ def _first_result(
     holder = refusal.holder
     outcome = "fail" if options.on_conflict == "fail" else "skip"
     # The task id is empty, because a call that is not published has none.
-    emit(lock_refused, task, options, "", key, at="publish", holder=holder, outcome=outcome)
+    emit(
+        lock_refused,
+        task,
+        options,
+        task_id="",
+        key=key,
+        at="publish",
+        holder=holder,
+        outcome=outcome,
+    )
     if options.on_conflict == "fail":
         raise DuplicateTaskError(
             f"Task {task.name} was not published: its lock is {holder.how_held()}", holder
@@ -484,7 +530,7 @@ def _first_result(
         "Task %s was not published, because it is a duplicate of %s",
         task.name,
         holder,
-        extra=log_fields(task.name, "", key),
+        extra=log_fields(task.name, task_id="", lock_key=key),
     )
     task_id = holder.task_id
     result = cast(SingletonResult, eager_result(task.app, task_id) or task.AsyncResult(task_id))

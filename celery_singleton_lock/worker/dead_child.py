@@ -97,15 +97,17 @@ def release_lock(request: BaseRequest, will_run_again: bool) -> None:
     # does not run again if its message is redelivered.
     with without_forks():  # a child that is forked during this query could inherit a locked mutex
         reopen_dropped_connections()
-        is_done = has_a_copy_succeeded(task, request.id, delivery)
-        if is_done:
+        has_succeeded = has_a_copy_succeeded(task, request.id, delivery)
+        if has_succeeded:
             mark = done_mark(task, task_id_str(request.id), delivery, request.waiting, key)
             _record_success(request, key)
     if mark:
-        mark = mark._replace(is_needed=True)
+        mark = mark._replace(is_needed=True)  # even if no copy has asked for the lock so far
     holder = None
-    with locks.refusals("a duplicate of a task that was killed may be published").logged():
-        if will_run_again and not is_done and options_of(request).lock_scope == "one_in_total":
+    consequence = "a duplicate of a task that was killed may be published"
+    with locks.refusals(consequence).logged():  # an error of the store must not stop the release
+        is_one_in_total = options_of(request).lock_scope == "one_in_total"
+        if is_one_in_total and will_run_again and not has_succeeded:
             request.keep_lock_for_redelivery()
         # Ask before the release: the signal has the fencing token, which only the child knew.
         if lock_released.receivers:
@@ -135,11 +137,14 @@ def _record_success(request: BaseRequest, key: str) -> None:
 
 
 def _request_holder(request: BaseRequest, locks: AppLocks, key: str) -> Holder | None:
-    """The run as a holder of its lock, which other runs may have too."""
+    """The store's record of this run as a holder. With ``lock_limit``, it is one of several."""
     if not options_of(request).terms.seats:
         return locks.store.holder(key)
-    holders = (seat.holder for seat in locks.store.seats([key])[0])
-    return next((holder for holder in holders if holder.task_id == task_id_str(request.id)), None)
+    (seats,) = locks.store.seats([key])
+    for seat in seats:
+        if seat.holder.task_id == task_id_str(request.id):
+            return seat.holder
+    return None
 
 
 def release_lock_when_gone(
@@ -147,7 +152,8 @@ def release_lock_when_gone(
 ) -> None:
     """Release the run's lock once its child, which is being killed, is dead: see ``when_gone``."""
     if request.lock_options:
-        when_gone(request, partial(release_lock, request, will_run_again), may_survive)
+        release = partial(release_lock, request, will_run_again)
+        when_gone(request, then=release, may_survive=may_survive)
 
 
 def when_gone(request: BaseRequest, then: Callable[[], object], may_survive: bool) -> None:

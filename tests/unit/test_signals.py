@@ -257,7 +257,7 @@ def test_no_log_line_of_an_eager_run_mentions_a_worker_or_a_queue(
     store.is_down = True
     waiting.delay()
     unanswered = Mock(**{"lease.ttl": 9.0, "lease.expires_at": 9.0})
-    AppLocks.of(app)._renewer._postpone([unanswered], StoreError("no answer"), 0.0)
+    AppLocks.of(app)._renewer._retry_later([unanswered], StoreError("no answer"), 0.0)
 
     lines = [record.getMessage() for record in own_lines()]
     assert len(lines) == 5, lines

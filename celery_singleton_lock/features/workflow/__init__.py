@@ -124,8 +124,8 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
         flow = flow._replace(fencing_token=lease.fencing_token, since_us=round(lease.since * 1e6))
         member = Member(run.task.app, flow)
         its_run = weakref.ref(run)
-        lease.give_back = partial(_leave, member, its_run, weakref.proxy(lease))
-        lease.retries = None  # the end of a step is sent again in its own way: see ends.py
+        lease.release_instead = partial(_leave, member, its_run, weakref.proxy(lease))
+        lease.retrier = None  # the end of a step is sent again in its own way: see ends.py
         set_current([*all_members(), member])
         # Its own lease renews the lock. This reports what it has published so far.
         member.renew_until(lambda: its_run() is None)

@@ -169,7 +169,7 @@ class _Step:
             # With its own id as the holder, so that a quorum queue keeps counting its deliveries.
             holder = Holder(run.id, "", 0, 0.0, 0)
             reason = LockHeldError("Another delivery of this message is running", holder)
-            requeue(run, run.delay, run.waiting, reason)  # that one may still be killed
+            requeue(run, run.requeue_countdown, run.waiting, reason)  # that one may still be killed
             time.sleep(SHORTEST_DELAY)
         if state == "done":
             self._members = []

@@ -29,9 +29,9 @@ FIRST_TIMER = 30.0
 
 
 @dataclass(slots=True)
-class _Stay:
+class _Timer:
     #: When the run has to leave even without its lock, by the monotonic clock.
-    until: float
+    deadline: float
     #: Seconds for which the lock had been out of reach when the run was parked.
     out_of_reach_before: float
     #: Celery's timer entry; ``None`` while it is due.
@@ -57,17 +57,17 @@ class WaitTimers:
         self._reporter = reporter
         self._on_due = on_due
         self._is_amqp = consumer.connection.transport.driver_type == "amqp"
-        self._stays: dict[TrackedRun, _Stay] = {}
+        self._timers: dict[TrackedRun, _Timer] = {}
 
     def start(self, run: TrackedRun, found_pause: bool) -> None:
         """Begin the wait of a run."""
         longest = self.longest_stay(request_of(run))
-        patience = self._patience(request_of(run))
+        remaining = self._remaining_wait_timeout(request_of(run))
         if found_pause:  # by then, the store has answered whether the lock is still paused
-            patience = max(patience, 2 * HEARTBEAT_INTERVAL)
+            remaining = max(remaining, 2 * HEARTBEAT_INTERVAL)
         before = self._reporter.out_of_reach_for(run.key)
-        self._stays[run] = _Stay(time.monotonic() + longest, before)
-        self._schedule(run, min(longest, patience, FIRST_TIMER))
+        self._timers[run] = _Timer(time.monotonic() + longest, before)
+        self._schedule(run, min(longest, remaining, FIRST_TIMER))
 
     def _schedule(self, run: TrackedRun, seconds: float) -> None:
         if seconds > ALERT_AT_THE_END + HEARTBEAT_INTERVAL:
@@ -76,13 +76,13 @@ class WaitTimers:
             self._reporter.dozes.end(run.key, alert_for=seconds)
         # With the request first, so that `celery inspect scheduled` lists the run.
         entry = self._consumer.timer.call_after(seconds, self._on_due, (request_of(run), run))
-        self._stays[run].entry = entry
+        self._timers[run].entry = entry
         note_timer_entry(request_of(run), entry)
 
     def stop(self, run: TrackedRun) -> float:
         """End the wait of a run. Returns the seconds of it in which no run could get the lock."""
         uncounted = self._uncounted(run)
-        if (entry := self._stays.pop(run).entry) is not None:
+        if (entry := self._timers.pop(run).entry) is not None:
             self._consumer.timer.cancel(entry)
             with suppress(AttributeError):  # with gevent, the entry is a greenlet, and gone by now
                 entry.args = ()  # frees the request: kombu has the entry until it would be due
@@ -90,41 +90,41 @@ class WaitTimers:
 
     def stop_all(self) -> None:
         """Cancel all timers."""
-        for run in list(self._stays):
+        for run in list(self._timers):
             self.stop(run)
 
     def note_due(self, run: TrackedRun) -> bool:
         """Note that a run's timer is due. Returns whether only the broker's timeout is near."""
-        if run not in self._stays:
+        if run not in self._timers:
             return False
-        stay = self._stays[run]
-        stay.entry = None  # with gevent, it is the greenlet that runs this
-        return stay.until <= time.monotonic() and self._patience_left(run) > 0
+        timer = self._timers[run]
+        timer.entry = None  # with gevent, it is the greenlet that runs this
+        return timer.deadline <= time.monotonic() and self._remaining_wait(run) > 0
 
     def extend(self, run: TrackedRun, is_renewed: bool) -> bool:
         """Set the next timer of a run that may stay, or return False.
 
         ``is_renewed``: the broker's timeout for its message has begun anew.
         """
-        if run not in self._stays:
+        if run not in self._timers:
             return False
-        stay = self._stays[run]
+        timer = self._timers[run]
         now = time.monotonic()
         if is_renewed:
-            stay.until = now + self.longest_stay(request_of(run))
-        if (left := min(self._patience_left(run), stay.until - now)) > 0:
+            timer.deadline = now + self.longest_stay(request_of(run))
+        if (left := min(self._remaining_wait(run), timer.deadline - now)) > 0:
             self._schedule(run, left)
         return left > 0
 
-    def _patience_left(self, run: TrackedRun) -> float:
+    def _remaining_wait(self, run: TrackedRun) -> float:
         """How much longer a run may wait. A pause or an outage makes that longer."""
-        left = self._patience(request_of(run), self._uncounted(run))
+        left = self._remaining_wait_timeout(request_of(run), self._uncounted(run))
         if self._reporter.is_out_of_reach(run.key):
             left = max(left, LONGEST_DELAY)
         return min(left, _seconds_to_expiry(request_of(run)))
 
     def _uncounted(self, run: TrackedRun) -> float:
-        before = self._stays[run].out_of_reach_before
+        before = self._timers[run].out_of_reach_before
         return max(0.0, self._reporter.out_of_reach_for(run.key) - before)
 
     def longest_stay(self, request: BaseRequest) -> float:
@@ -136,7 +136,7 @@ class WaitTimers:
         # At the limit, the broker would deliver the message again.
         return max(0.0, min(limit / 3, _seconds_to_expiry(request)))
 
-    def _patience(self, request: BaseRequest, uncounted: float = 0.0) -> float:
+    def _remaining_wait_timeout(self, request: BaseRequest, uncounted: float = 0.0) -> float:
         """Seconds that the run may still wait. ``uncounted`` seconds of its wait do not count."""
         longest = longest_wait(self._consumer.app)
         timeout = options_of(request).lock_wait_timeout

@@ -120,7 +120,7 @@ def test_a_feature_can_end_a_run_without_its_body_and_no_lock_is_left(app, hook,
     def end(self, run):
         if is_failure:
             raise KeyError("made up")
-        run.shared = ("made up",)
+        run.shared_result = ("made up",)
 
     register(type("Ends", (Feature, RunHooks), {hook: end})())
     events = []

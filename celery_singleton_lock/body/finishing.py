@@ -1,0 +1,75 @@
+"""Whether the holder of a lock has finished, and will release it in a moment.
+
+Celery stores the result, and publishes the next steps, before it calls the hook that releases the
+lock. A run that comes in between waits for the release, instead of being skipped (R5).
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ..callers.result_backend import is_finished
+from ..errors import Holder
+from ..locking.stores.base import Acquisition
+from ..state import StateKey
+from .run import Run
+from .store_access import is_with_itself
+
+#: Calls that a parent sends within this many seconds count as one burst.
+BURST_LENGTH = 0.5
+
+
+class _TimedOutWait(NamedTuple):
+    """A call that waited briefly for a holder to release its lock, which the holder did not do."""
+
+    parent_id: str | None = None
+    published_at: float = 0.0
+    holder_fencing_token: int | None = None
+
+
+#: The last one of each task, so that similar calls do not wait in vain too.
+_LAST_TIMED_OUT = StateKey(_TimedOutWait)
+
+
+def is_about_to_release(run: Run, answer: Acquisition) -> bool:
+    """Whether the holder in ``answer`` will release the lock in a moment."""
+    if run.options.policy.latest_wins or answer.is_kept or is_with_itself(run, answer):
+        return False
+    return may_release_soon(run, answer.holder)
+
+
+def may_release_soon(run: Run, holder: Holder) -> bool:
+    """Whether a holder has stored its result, or is this run's parent and may be ending.
+
+    This reads the result backend, unless the run waits anyway.
+    """
+    if not holder.task_id or not holder.fencing_token:
+        return False  # it is a manual lock, or has not started
+    if holder.task_id == run.waiting.joined:
+        return False  # this run waits for the holder's outcome, and not for the lock
+    parent_id, _ = run.parents
+    timed_out = _LAST_TIMED_OUT.get(run.task)
+    is_parent = parent_id is not None and holder.task_id == str(parent_id)
+    if is_parent and not _is_from_same_burst(run, timed_out):
+        return True  # a parent that sends a call is usually about to end, as in a chain
+    if run.options.is_workflow and timed_out.holder_fencing_token == holder.fencing_token:
+        return False  # a workflow holds its lock long after its first task has stored a result
+    return run.options.on_conflict != "wait" and is_finished(run.task, holder.task_id)
+
+
+def note_timeout(run: Run, holder: Holder) -> None:
+    """Remember that this run has waited in vain for the holder's release."""
+    parent_id, _ = run.parents
+    _LAST_TIMED_OUT.set(
+        run.task, _TimedOutWait(parent_id, run.delivery.published_at, holder.fencing_token)
+    )
+
+
+def _is_from_same_burst(run: Run, timed_out: _TimedOutWait) -> bool:
+    """Whether one parent has sent this call and the one that timed out, at the same moment.
+
+    A parent may send thousands of calls and keep running. Only one of them should wait for it.
+    """
+    parent_id, _ = run.parents
+    burst_ends_at = timed_out.published_at + BURST_LENGTH
+    return parent_id == timed_out.parent_id and 0 < run.delivery.published_at < burst_ends_at
