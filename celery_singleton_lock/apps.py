@@ -22,6 +22,8 @@ from .escaping import MUTED, TO_UNMUTE, are_loggers_muted
 from .internals import django_fixups
 from .options.parsing import errors_deferred
 
+__all__ = ["SingletonConfig"]
+
 
 class SingletonConfig(AppConfig):
     """Has ``manage.py check`` report wrong lock options, and muted loggers."""

@@ -9,6 +9,8 @@ from celery.contrib.django.task import DjangoTask
 from .publishing.calls import check_options, make_call
 from .task import SingletonTask
 
+__all__ = ["DjangoSingletonTask"]
+
 
 class DjangoSingletonTask(SingletonTask, DjangoTask):
     """A :class:`SingletonTask` that you can publish when a transaction commits.

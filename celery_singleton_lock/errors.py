@@ -21,6 +21,17 @@ from typing import Any
 
 from .escaping import LONGEST_TEXT, escape, shorten
 
+__all__ = [
+    "ConfigurationError",
+    "DeliveryLimitError",
+    "Holder",
+    "KeyDerivationError",
+    "LeaseLostError",
+    "LockHeldError",
+    "SingletonError",
+    "StoreError",
+]
+
 #: In the text of a ``StoreError`` if the server could not be reached. The check at a worker's start
 #: chooses its advice by these words.
 NO_ANSWER = "did not answer"

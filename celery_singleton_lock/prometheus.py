@@ -31,6 +31,8 @@ from .options.lock_options import is_enabled
 from .options.policies import POLICIES
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
 
+__all__ = ["count_locks", "watch_locks"]
+
 logger = get_logger(__name__)
 
 #: Where the processes of one worker leave their counts for each other.

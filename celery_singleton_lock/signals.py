@@ -26,6 +26,17 @@ from celery.utils.dispatch import Signal
 
 from .errors import Holder
 
+__all__ = [
+    "LockEvent",
+    "OutageEvent",
+    "lease_lost",
+    "lock_acquired",
+    "lock_refused",
+    "lock_released",
+    "outage_began",
+    "outage_ended",
+]
+
 
 @dataclass(frozen=True)
 class LockEvent:

@@ -46,6 +46,8 @@ from .publishing.in_tests import TIMETABLE
 from .publishing.reservations import needs_no_key, publish, with_message_id
 from .task_setup import NotABase, set_up_consumer, set_up_task
 
+__all__ = ["SingletonTask"]
+
 # Written out in the class, mypy would take the callable for a method.
 _OnConflict = Union[PolicyName, Enum, Callable[[Conflict], str]]
 

@@ -7,3 +7,5 @@
 ``admin`` has the views, ``reports`` finds out what they show, and ``commands`` spells the commands
 that they offer to paste.
 """
+
+__all__: list[str] = []

@@ -27,6 +27,8 @@ from ..inspection.descriptions import short
 from ..options.names import add_namespace
 from .models import Lock
 
+__all__ = ["LockAdmin"]
+
 if TYPE_CHECKING:
     from .reports import Entry, Reports, Row
 

@@ -6,6 +6,8 @@ from typing import Any
 
 from django.db import models
 
+__all__ = ["Lock"]
+
 
 class _NoRows(models.Manager):
     """Never queries the database, so that commands such as ``dumpdata`` do not miss the table."""

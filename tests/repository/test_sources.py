@@ -32,6 +32,27 @@ def test_only_the_escaping_module_creates_loggers():
     assert makers == ["escaping.py"]
 
 
+#: As the API page lists them.
+PUBLIC_MODULES = """__init__ errors signals task django apps django_admin/__init__
+    django_admin/admin django_admin/models prometheus testing/__init__ testing/store_suite/__init__
+    locking/stores/base locking/stores/memory/__init__ locking/keys"""
+
+
+def test_each_public_module_says_what_it_exports():
+    without_all = [
+        name
+        for name in PUBLIC_MODULES.split()
+        if "__all__" not in assigned_names(MODULES[ROOT / "celery_singleton_lock" / f"{name}.py"])
+    ]
+
+    assert without_all == []
+
+
+def assigned_names(tree):
+    names = (node for node in ast.walk(tree) if isinstance(node, ast.Name))
+    return {name.id for name in names if isinstance(name.ctx, ast.Store)}
+
+
 def private_names(tree):
     """Attributes that begin with an underscore, by what they are asked of."""
     for node in ast.walk(tree):

@@ -15,10 +15,61 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from ...errors import Holder
-
-# Users' stores import these names from this module, also with *. So it has no __all__.
 from .constants import *
 from .data import *
+
+#: Users' stores import these from this module, also with *.
+__all__ = [
+    "ALL_REPLICAS",
+    "ANNOUNCED_WITHIN",
+    "BRIEF_HOLD",
+    "CONTINUED",
+    "DUE_FOR",
+    "FOLLOW_UP_FOR",
+    "FOR_DECK",
+    "HANDED_OVER_FOR",
+    "MOST_COUNTDOWNS",
+    "MOST_PASSES",
+    "MOST_PASSES_IN_ALL",
+    "NEWEST_LIVES",
+    "NO_HOLDER",
+    "ON_DECK_FOR",
+    "PLACE_LIVES",
+    "ROUSED",
+    "SERVED_LIVES",
+    "UNSTORED",
+    "UNSURE",
+    "Acquisition",
+    "Attempt",
+    "Claim",
+    "Claimant",
+    "DelayedCall",
+    "Doze",
+    "Generation",
+    "Holder",
+    "LockRequest",
+    "LockStatus",
+    "LockStore",
+    "Mark",
+    "Parked",
+    "ParkedRun",
+    "Place",
+    "PlaceOnDeck",
+    "Reservation",
+    "Reserved",
+    "Seat",
+    "Waiter",
+    "Window",
+    "WrongSpellingError",
+    "announced_in",
+    "is_same_call",
+    "is_same_task_id",
+    "limit_in",
+    "new_waiter",
+]
+# Before there was an __all__, * brought these along, so a store may use them without an import.
+__all__ += ["ABC", "Collection", "Iterator", "Mapping", "NamedTuple", "Sequence", "abstractmethod"]
+__all__ += ["annotations", "os", "re", "secrets", "time"]
 
 
 class WrongSpellingError(ValueError):

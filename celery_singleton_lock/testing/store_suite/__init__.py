@@ -62,3 +62,6 @@ from .rates import *  # noqa: E402, F403
 from .reservations import *  # noqa: E402, F403
 from .telling import *  # noqa: E402, F403
 from .wildcards import *  # noqa: E402, F403
+
+#: All tests and fixtures. A fixed list could leave out a new test without anybody noticing.
+__all__ = [name for name in dir() if not name.startswith("_")]

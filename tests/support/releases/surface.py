@@ -112,7 +112,9 @@ def _of_modules(is_everything: bool) -> Iterator[str]:
             continue
         yield module_name
         for name in names.split() or module.__all__:
-            path, member = f"{module_name}.{name}", getattr(module, name, None)
+            path = f"{module_name}.{name}"
+            is_exported = name in getattr(module, "__all__", [name])  # so that * finds it too
+            member = getattr(module, name, None) if is_exported else None
             if isinstance(member, FunctionType):
                 yield f"{path}{_signature(member)}"
             elif member is not None:

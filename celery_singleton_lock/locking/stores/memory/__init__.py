@@ -47,6 +47,8 @@ from .steps import Workflows
 from .successes import add_success, covering_success
 from .wakeups import Wakeups
 
+__all__ = ["MemoryStore"]
+
 #: Minimum seconds between two sweeps. The more entries there are, the longer the gap, so that
 #: sweeps visit at most so many entries per second. That takes a small part of one CPU.
 SWEEP_EVERY = 1.0
