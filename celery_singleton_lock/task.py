@@ -20,7 +20,7 @@ from celery.signals import task_postrun
 
 from .app.context import current_lease
 from .body.back_off import LONGEST_BACK_OFF, RetryAfter, back_off
-from .body.retry import keeping_for_retry, passing_on, retry_call
+from .body.retry import keeping_for_retry, passing_headers_to_retry, retry_call
 from .body.run import Run
 from .body.start import start
 from .body.started import store_started
@@ -139,8 +139,8 @@ class SingletonTask(CeleryTask):
     #: Default: 0.
     lock_min_hold_from_start: ClassVar[float | timedelta | str | None] = None
     #: ``"hold"`` keeps the lock between a run and its retry. Default: ``singleton_lock_on_retry``,
-    #: ``"release"``. ``"one_in_total"`` keeps the lock, unless the task has ``"wait"`` and a
-    #: window, and says ``"release"`` itself or has a ``lock_idempotency_key``.
+    #: ``"release"``. ``"one_in_total"`` always keeps the lock, with one exception. A task with
+    #: ``"wait"`` and a window releases it if it says ``"release"``, or has an idempotency key.
     lock_on_retry: ClassVar[Literal["release", "hold"] | Enum | None] = None  # type: ignore[assignment]
     #: Seconds after a message is due at which it is considered lost, so that its lock stops waiting
     #: for it. Default: ``singleton_lock_reservation_ttl``, or 3600.
@@ -205,7 +205,7 @@ class SingletonTask(CeleryTask):
             KeyDerivationError: An argument cannot be part of a lock key.
             TypeError: The arguments do not match the task's signature.
         """
-        options = self._singleton_own_options
+        options = self._singleton_declared_options
         if options is None:
             raise ConfigurationError(
                 f"{self.name} is one of Celery's built-in tasks, which have no lock"
@@ -252,21 +252,21 @@ class SingletonTask(CeleryTask):
                 ``lock_idempotency_key`` is ``None`` or empty.
             DuplicateTaskError: The call is a duplicate, and ``on_conflict`` is "fail".
         """
-        is_canvas_step = is_published_by_canvas(task_id, options)
-        options = check_options(self, options, is_canvas_step)
+        is_sent_by_canvas = is_published_by_canvas(task_id, options)
+        options = check_options(self, options, is_sent_by_canvas)
         send = partial(super().apply_async, args, kwargs)
         given = _without_none(
             task_id=task_id, producer=producer, link=link, link_error=link_error, shadow=shadow
         )
         message = {**given, **options}
-        lock_options = self._singleton_own_options
+        lock_options = self._singleton_declared_options
         is_simple_call = lock_options and needs_no_key(lock_options, args or (), kwargs or {})
         if is_simple_call and is_enabled(self.app):
             return send(**with_message_id(message))
-        call = make_call(self, args, kwargs, is_canvas_step=is_canvas_step, **options)
+        call = make_call(self, args, kwargs, is_sent_by_canvas=is_sent_by_canvas, **options)
         if call is None:  # it takes no lock
             return send(**message)
-        if is_canvas_step or options.get("retries"):
+        if is_sent_by_canvas or options.get("retries"):
             call = call._replace(is_sent_by_worker=True)
         return publish(self, call, message, send=send)
 
@@ -293,9 +293,9 @@ class SingletonTask(CeleryTask):
         given = _without_none(
             link=link, link_error=link_error, task_id=task_id, retries=retries, throw=throw
         )
-        timetable = TIMETABLE.get(self.app)  # only in a user's tests
+        timetable = TIMETABLE.get(self.app)  # in a user's tests, it delays calls until they are due
         # Reading the property raises if the task's own options are wrong, so it comes first.
-        if self._singleton_own_options and options:
+        if self._singleton_declared_options and options:
             options = check_options(self, options)
             if timetable:
                 pending_result = timetable.put_off(
@@ -309,7 +309,9 @@ class SingletonTask(CeleryTask):
                     return pending_result
         result = super().apply(args, kwargs, **given, **options)
         if isinstance(result.result, Interrupted) and result.result.error is None:
-            raise result.result  # it is meant for the body that has made this call
+            # No outcome was stored for it, so the interrupt was aimed at the task that has made
+            # this eager call. Celery has caught it on its way there.
+            raise result.result
         if isinstance(result.result, Skipped):
             if throw is None:
                 throw = self.app.conf.task_eager_propagates
@@ -359,7 +361,7 @@ class SingletonTask(CeleryTask):
         keeping_lock: AbstractContextManager[Any] = nullcontext()
         if call and has_same_id:
             keeping_lock = keeping_for_retry(run, call, headers, eta=eta, countdown=countdown)
-        with passing_on(run, call), keeping_lock:
+        with passing_headers_to_retry(run, call), keeping_lock:
             if options.get("headers") is not None:
                 ours = next_headers(self.request.headers or {})
                 options["headers"] = {**ours, **options["headers"]}
@@ -415,7 +417,7 @@ class SingletonTask(CeleryTask):
 
     # --- How Celery sets the task up. ---
 
-    __mro_entries__ = NotABase()
+    __mro_entries__ = NotABase()  # explains the mistake base=SingletonTask(), with parentheses
 
     Request: str | type = "celery_singleton_lock.worker.request:SingletonRequest"
 
@@ -446,13 +448,13 @@ class SingletonTask(CeleryTask):
     @property
     def _singleton_options(self) -> LockOptions | None:
         """The options of this task, if it takes locks."""
-        options = self._singleton_own_options
+        options = self._singleton_declared_options
         if options is None or not is_enabled(self.app):
             return None
         return options
 
     @property
-    def _singleton_own_options(self) -> LockOptions | None:
+    def _singleton_declared_options(self) -> LockOptions | None:
         """The options of this task, even if locks are switched off; ``None`` if it never locks."""
         options = self._singleton_checked
         if isinstance(options, ConfigurationError):
@@ -483,7 +485,7 @@ def _release_after_any_ending(task: Any, state: Any, retval: Any, **_: Any) -> N
         run = Run.of(task)
         run.end(state, retval, is_reported=run.is_outcome_reported())
         if run.was_refused and isinstance(retval, Exception):
-            # Both lead to Celery's frame, which has the error and about 230 kB that describe it.
-            # Only a full garbage collection would free that cycle.
+            # The traceback and the context refer to Celery's frame, which has the error and about
+            # 230 kB that describe it. Only a full garbage collection would free that cycle.
             retval.__traceback__ = None
             retval.__context__ = None

@@ -135,9 +135,9 @@ def _tasks_sharing(app: Any, key: str) -> list[Any]:
         task
         for task in list(app.tasks.values())
         if isinstance(getattr(task, "_singleton_checked", None), LockOptions)
-        and task._singleton_own_options.lock_name == name
+        and task._singleton_declared_options.lock_name == name
     ]
 
 
 def _has_workflow(tasks: Sequence[Any]) -> bool:
-    return any(task._singleton_own_options.is_workflow for task in tasks)
+    return any(task._singleton_declared_options.is_workflow for task in tasks)

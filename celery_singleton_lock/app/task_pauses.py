@@ -86,7 +86,7 @@ class TaskPauses:
     def resolve_lock_name(self, task: Any) -> str | None:
         """The lock name of a task, a task name, a lock name, or ``name:*``; ``None`` if unknown."""
         if not isinstance(task, str):
-            options = getattr(task, "_singleton_own_options", None)
+            options = getattr(task, "_singleton_declared_options", None)
             return options.lock_name if isinstance(options, LockOptions) else None
         by_task = {options.task_name: options.lock_name for options in self._options()}
         spellings = [task, strip_quotes(task), strip_quotes(strip_quotes(task).removesuffix("."))]
@@ -121,7 +121,7 @@ class TaskPauses:
     def _options(self) -> list[LockOptions]:
         """The options of all tasks that lock. A task with a wrong option is left out."""
         return [
-            task._singleton_own_options
+            task._singleton_declared_options
             for _, task in sorted(self._app.tasks.items())
             if isinstance(getattr(task, "_singleton_checked", None), LockOptions)
         ]

@@ -1,7 +1,7 @@
 """Keeps the equal calls that have piled up in an outage from running one after the other.
 
-A run that was requeued is not skipped any more (R5). But while the store is down, every run is
-requeued, so those that only an outage has delayed are checked for duplicates here.
+Once a run has been requeued, it is normally never skipped. But while the store is down, every run
+is requeued, so those that only an outage has delayed are checked for duplicates here.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ class EqualCall(NamedTuple):
 
     Attributes:
         is_holder: Whether it holds the lock.
-        waiting: The call, if it is waiting for the lock.
+        waiting_call: The call, if it is waiting for the lock.
     """
 
     is_holder: bool = False
-    waiting: Holder | None = None
+    waiting_call: Holder | None = None
 
 
 def find_equal_call(run: Run, answer: Acquisition) -> EqualCall:
@@ -44,18 +44,19 @@ def find_equal_call(run: Run, answer: Acquisition) -> EqualCall:
     if answer.is_same_call and not _may_have_ended_in_outage(run, answer):
         return EqualCall(is_holder=True)
     if answer.is_paused:
-        return EqualCall()  # the caller has already looked for an equal call in the pause
-    return EqualCall(waiting=first_equal_call(run))
+        return EqualCall()  # resolve() has already looked for an equal call in the pause
+    return EqualCall(waiting_call=first_equal_call(run))
 
 
 def _may_have_ended_in_outage(run: Run, answer: Acquisition) -> bool:
-    """Go by the holder's result, or without one, by whether it has renewed its lock since."""
+    """Whether the holder may have finished during the outage, and could not release its lock."""
     if is_about_to_release(run, answer):
         return True
     can_read_results = result_readers(type(run.task), run.task.app) == "all"
     has_readable_result = can_read_results and not run.is_result_ignored
     if answer.is_kept or has_readable_result:
-        return False
+        return False  # it has released the lock, or its result would have been found above
+    # Without a result, only a renewal after the start of the outage shows that it still runs.
     ttl_left = answer.look_in
     renewed_at = time.time() - (run.options.lock_ttl - ttl_left)
     outage_began_at = Waiting.from_headers(run.headers).away_since or 0.0

@@ -4,6 +4,12 @@
 decides on an outcome, and this module carries it out. With the default policy, ``resolve`` calls
 ``_wait_for_finished_holder``, and then ``_apply_policy`` and ``_skip_or_fail``, which skips the
 run.
+
+A run that waits does so in one of three places. As a rule it is requeued, and then *parked* in a
+worker's main process, until a release *wakes* it. If it cannot be parked, it *polls*: it is
+requeued with a countdown each time. If it cannot be requeued either, it blocks its slot.
+
+R5 and the like are rules in ARCHITECTURE.md.
 """
 
 from __future__ import annotations
@@ -86,8 +92,9 @@ def _holder_with_state(answer: Acquisition) -> Holder:
     """The holder in an answer. If the lock is only set aside for it, its ``state`` says so."""
     if not answer.is_kept:
         return answer.holder
-    has_had_lock = answer.holder.fencing_token
-    return replace(answer.holder, state="kept" if has_had_lock else "reserved")
+    if answer.holder.fencing_token:  # it has had the lock, and is between two attempts or done
+        return replace(answer.holder, state="kept")
+    return replace(answer.holder, state="reserved")  # delay() has sent it, and it has not started
 
 
 def _has_left(holder: Holder, answer: Acquisition) -> bool:
@@ -115,17 +122,17 @@ class ConflictHandler:
             LockHeldError: The run fails, because its policy says so.
         """
         run = self._run
-        if answer.is_paused:
+        if answer.is_paused:  # of equal calls, only the first waits for the end of a pause
             first = first_equal_call(run, pause_left=answer.holder.ttl_left or 0)
             if first:
                 self.end_as_duplicate_of(first)
-        if may_take_reservation(run, answer):
+        if may_take_reservation(run, answer):  # its own expired, and a newer queued call has one
             answer = take_reservation(run, answer)
         answer = self._wait_for_finished_holder(answer)
         if run.waiting.is_only_delayed_by_outage and not answer.is_acquired:
             equal_call = find_equal_call(run, answer)
-            if equal_call.waiting:
-                self.end_as_duplicate_of(equal_call.waiting)
+            if equal_call.waiting_call:
+                self.end_as_duplicate_of(equal_call.waiting_call)
             self._is_late_duplicate = equal_call.is_holder
         while not answer.is_acquired:  # more than once if the run cannot be requeued
             answer = self._apply_policy(answer)
@@ -133,7 +140,7 @@ class ConflictHandler:
     def end_with(self, answer: Acquisition, outcome: Outcome) -> NoReturn:
         """Skip or fail the run, as if the store had given ``answer``, and without its policy."""
         if self._run.retries and not self._run.is_eager:
-            self._wait_for_last_attempt()
+            self._requeue_while_previous_attempt_runs()
         self._skip_or_fail(self._describe(answer), outcome)
 
     def end_as_duplicate_of(self, first: Holder) -> NoReturn:
@@ -205,7 +212,7 @@ class ConflictHandler:
             note_timeout(self._run, answer.holder)
         return answer
 
-    def _wait_for_last_attempt(self) -> None:
+    def _requeue_while_previous_attempt_runs(self) -> None:
         """Requeue a retry while the attempt that has sent it is still running.
 
         That attempt has yet to store RETRY, which would overwrite this run's final state (R6).
@@ -243,7 +250,8 @@ class ConflictHandler:
             return answer, True
         # A holder may have left in the meantime. Then its seat is free, or was handed to us.
         seats_of_others = [seat for seat in seats if seat.holder.task_id != run.id]
-        if len(seats_of_others) < limit_in(run.own_lease.request.owner_token):
+        limit = limit_in(run.own_lease.request.owner_token)  # the token includes the run's limit
+        if len(seats_of_others) < limit:
             answer = acquire(run, answer.place)
         return answer, False
 
@@ -304,13 +312,14 @@ class ConflictHandler:
         run = self._run
         waiting = self._updated_waiting(answer)
         run.waiting = waiting
+        is_broadcast = not run.delivery.is_alone
         return Conflict(
             task_name=run.task.name,
             task_id=run.id,
             lock_key=run.key,
             holder=_holder_with_state(answer),
             is_holder_queued=self._is_kept_for_a_queued_run(answer),
-            is_same_call=answer.is_same_call and run.delivery.is_alone,
+            is_same_call=answer.is_same_call and not is_broadcast,
             is_newest=answer.is_newest,
             is_superseded=answer.is_superseded,
             is_paused=answer.is_paused,
@@ -372,7 +381,7 @@ class ConflictHandler:
     def _decide(self, conflict: Conflict) -> Outcome:
         """The decision of the policy. A stopping worker requeues instead of waiting."""
         run = self._run
-        if not conflict.is_superseded:  # then the "holder" may have ended long ago
+        if not conflict.is_superseded:  # its "holder" may have ended long ago
             time_limits = run.task.request.timelimit
             warn_if_overdue(run.task, run.key, conflict.holder, time_limits)
         outcome = decide(self._policy, conflict, self._is_late_duplicate)
@@ -383,8 +392,8 @@ class ConflictHandler:
     def _has_lost_a_close_race(self, answer: Acquisition) -> bool:
         """Whether another call has taken the lock just before this one: see :data:`CLOSE_RACE`.
 
-        A busy lock always has a new holder. So only a run that may be at the start of a burst
-        counts, or all runs would wait in their slots.
+        The holder of a busy lock has always taken it just now, so every run would wait in its slot.
+        That is why only the first runs of a burst may do so.
         """
         run = self._run
         holder = answer.holder
@@ -398,7 +407,8 @@ class ConflictHandler:
     def _should_stop_waiting(self, answer: Acquisition) -> bool:
         """Whether waiting in the slot is useless: no release is near, or the worker stops."""
         run = self._run
-        waits_for_rate = answer.is_rate_limited and answer.look_in > MAX_BLOCKING_WAIT
+        may_start_in = answer.look_in
+        waits_for_rate = answer.is_rate_limited and may_start_in > MAX_BLOCKING_WAIT
         is_long_wait = self._is_kept_for_a_queued_run(answer) or answer.is_paused or waits_for_rate
         is_stopping = not run.is_eager and run.locks.is_stopping()
         return is_long_wait or is_with_itself(self._run, answer) or is_stopping
@@ -422,21 +432,19 @@ class ConflictHandler:
         conflict = self._describe(answer)
         waits_in_line = not run.options.policy.latest_wins and not conflict.is_with_itself
         # A parked run needs no countdown, because the main process wakes it when its turn comes.
-        # But a retry for which the lock is kept has to poll, because no release would wake it.
-        is_kept_for_it = answer.is_rate_limited and run.retries and run.options.may_be_kept
-        will_be_parked = waits_in_line and run.delivery.can_be_parked and not is_kept_for_it
+        # But if the lock is kept for this retry, and only a rate blocks it, no release will come.
+        is_rate_limited_retry = answer.is_rate_limited and run.retries and run.options.may_be_kept
+        will_be_parked = waits_in_line and run.delivery.can_be_parked and not is_rate_limited_retry
         countdown = 0.0
         if not will_be_parked:
             countdown = self._poll_delay(answer, outcome.countdown)
-        # If the first in line has come late, for lack of a slot, it may do so again. So the store
-        # has to keep its place for longer.
-        late_by = self._seconds_overdue() if answer.is_first else 0.0
-        was_late_for_turn = late_by > DUE_FOR
-        due_in = countdown
-        if was_late_for_turn and not will_be_parked:
+        late_by = self._seconds_late_for_turn(answer)
+        due_in = countdown  # when the store expects the run to ask again
+        if not will_be_parked:
+            # A run that was late may be so again. Its grace grows with each turn that it misses.
             due_in += min(late_by, run.waiting.grace)
-        has_had_turn = run.delivery.was_woken or was_late_for_turn
-        if has_had_turn and not answer.is_paused:
+        has_missed_turn = run.delivery.was_woken or late_by > 0
+        if has_missed_turn and not answer.is_paused:
             run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
         is_place_recorded = answer.place is not None and answer.place.due_in == due_in
         waiting = run.waiting
@@ -445,28 +453,35 @@ class ConflictHandler:
             if answer.is_acquired:
                 return answer
             waiting = self._updated_waiting(answer)
-        run.own_lease.stay_in_line()
+        run.own_lease.stay_in_line()  # or Run.end() would give up the place
         reason = LockHeldError(self._log(conflict, outcome), conflict.holder)
-        requeue(run, countdown, waiting.with_logged(run.waiting.logged), reason)
+        waiting = waiting.with_logged(run.waiting.logged)  # _log() has just set that
+        requeue(run, countdown, waiting, reason)
         return answer
 
-    def _seconds_overdue(self) -> float:
-        """Seconds since a requeued run was due, which it has spent waiting for a slot."""
+    def _seconds_late_for_turn(self, answer: Acquisition) -> float:
+        """How long the first in line has waited for a slot, if the store did not wait as long."""
+        if not answer.is_first:
+            return 0.0
         try:
             due = datetime.fromisoformat(self._run.delivery.headers["eta"])
         except (KeyError, TypeError, ValueError):
             return 0.0
-        return time.time() - due.timestamp()
+        late_by = time.time() - due.timestamp()
+        if late_by <= DUE_FOR:  # the store keeps the place of a run that is only so late
+            return 0.0
+        return late_by
 
     def _poll_delay(self, answer: Acquisition, delay: float) -> float:
         """Shorten the delay of a polling run, so that it tries again as soon as it may start."""
+        may_start_in = answer.look_in + 0.001  # just after the rate or the lock's TTL allows it
         if answer.is_rate_limited:
-            return min(delay, max(SHORTEST_DELAY, answer.look_in + 0.001))
+            return min(delay, max(SHORTEST_DELAY, may_start_in))
         options = self._run.options
         min_hold = options.lock_min_hold_from_start
         hold_left = 0.0
         if is_kept_for_min_hold(answer):
-            hold_left = answer.look_in + 0.001
+            hold_left = may_start_in
         elif min_hold and answer.holder.fencing_token:  # the holder may be done by then
             hold_left = answer.holder.since + min_hold - time.time()
         if hold_left <= 0:

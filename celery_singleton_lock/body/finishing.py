@@ -1,7 +1,7 @@
 """Whether the holder of a lock has finished, and will release it in a moment.
 
 Celery stores the result, and publishes the next steps, before it calls the hook that releases the
-lock. A run that comes in between waits for the release, instead of being skipped (R5).
+lock. A run that comes in between waits for the release, instead of being skipped.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def is_about_to_release(run: Run, answer: Acquisition) -> bool:
 def may_release_soon(run: Run, holder: Holder) -> bool:
     """Whether a holder has stored its result, or is this run's parent and may be ending.
 
-    This reads the result backend, unless the run waits anyway.
+    This may read the result backend, except with ``on_conflict="wait"``.
     """
     if not holder.task_id or not holder.fencing_token:
         return False  # it is a manual lock, or has not started
@@ -53,7 +53,9 @@ def may_release_soon(run: Run, holder: Holder) -> bool:
     if is_parent and not _is_from_same_burst(run, timed_out):
         return True  # a parent that sends a call is usually about to end, as in a chain
     if run.options.is_workflow and timed_out.holder_fencing_token == holder.fencing_token:
-        return False  # a workflow holds its lock long after its first task has stored a result
+        # An earlier call has waited in vain for this very holder. A workflow holds its lock long
+        # after its first task has stored a result.
+        return False
     return run.options.on_conflict != "wait" and is_finished(run.task, holder.task_id)
 
 

@@ -42,7 +42,7 @@ def set_window(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None
     if run.window:
         run.headers[DUE] = run.window.due_us  # for its retries
     if run.retries and (digest := run.options.call_digest(args, kwargs)):
-        run.retry_record = success_key(run.named_key, digest)
+        run.retry_success_key = success_key(run.named_key, digest)
 
 
 def check_idempotency_key(run: Run) -> None:

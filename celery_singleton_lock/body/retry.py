@@ -54,7 +54,7 @@ def retry_call(run: Run, args: Any, kwargs: Any, headers: Any) -> Call | None:
 
 
 @contextmanager
-def passing_on(run: Run, call: Call | None) -> Iterator[None]:
+def passing_headers_to_retry(run: Run, call: Call | None) -> Iterator[None]:
     """While a retry is published, give it the headers that it inherits, and the run's window.
 
     After ``retry(throw=False)`` the body returns. If that counted as the success of its call, the

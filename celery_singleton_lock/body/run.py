@@ -1,4 +1,7 @@
-"""One execution of a task: its state, and how its lock is renewed and released."""
+"""One execution of a task: its state, and how its lock is renewed and released.
+
+R6 and the like are rules in ARCHITECTURE.md.
+"""
 
 from __future__ import annotations
 
@@ -90,20 +93,21 @@ class Run:
         features: Those of the task's features that have ``RunHooks``.
         locks: The app's lock store and renewal thread.
         key: The lock key.
-        named_key: The same, unless ``key`` is an inner lock of a workflow: see ``LockKeys``.
+        named_key: The key that the task's name and arguments give. It differs from ``key`` only
+            if the run :attr:`has_inner_lock`.
         is_key_pinned: Whether the key is that of an earlier attempt, whose arguments may have
             differed.
         lease: What the body sees as ``self.lease``.
         own_lease: The lease that the run has requested. Not set if its caller holds the lock.
         window: With ``lock_duplicate_window``: what to record if its body returns; else ``None``.
-        retry_record: A retry has the window of its first attempt. This is the key under which its
-            success is recorded for its own arguments too.
+        retry_success_key: A retry records its success for the arguments of its first attempt, and
+            under this key also for its own.
         started_at: With a window: when it got its lock, in seconds since the epoch.
         shared_result: Empty, or a tuple of the one value to return instead of calling the body, as
             under "join".
         is_started: Whether ``before_start`` has been called for it.
         was_refused: Whether that has skipped, requeued or failed it, so that its body did not run.
-        work: The ``Work`` of its body, if that can be stopped from outside; else ``None``.
+        work: The coroutines and threads that its body has started, if the body can be interrupted.
         is_in_body: Whether its body is running now.
         is_replaced: Whether its body has called ``replace()``, which has published the replacement.
         state: STARTED, and then its final state; ``None`` if Celery does not report one.
@@ -119,7 +123,7 @@ class Run:
     lease: Lease = NO_LEASE
     own_lease: StoreLease
     window: Window | None = None
-    retry_record = ""
+    retry_success_key = ""
     started_at = 0.0
     shared_result: tuple[Any, ...] = ()
     is_in_body = False
@@ -145,12 +149,13 @@ class Run:
         self.parents = request.parent_id, request.root_id
         self.expires = request.expires
         self.may_expire = request.expires is not None
-        # A dict even if it is empty, or Celery would take our attribute for a header.
+        # Without a dict, Celery would take each unknown attribute of the request for a header, and
+        # so also this run, which is stored there below.
         request.headers = dict(request.headers) if isinstance(request.headers, Mapping) else {}
         self.headers = _our_headers(request)
         self.delivery = _delivery_of(request)
         self.waiting = NEVER
-        if HEADER in self.headers:
+        if HEADER in self.headers:  # the header of a run that has waited before
             self.waiting = Waiting.from_headers(self.headers)
         if (request.delivery_info or {}).get("redelivered"):
             self.waiting = replace(self.waiting, is_redelivered=True)
@@ -266,7 +271,8 @@ class Run:
     def is_outcome_reported(self) -> bool:
         """In ``task_postrun``: whether Celery has stored the outcome, and published what follows.
 
-        The state there is SUCCESS even if a cold shutdown or an error has cut that short.
+        The signal's state is SUCCESS even if a cold shutdown or an error has cut that short. But
+        Celery sends the signal from a ``finally``, so in that case a new exception is in progress.
         """
         return sys.exc_info()[1] is self._earlier_error
 
@@ -279,8 +285,10 @@ class Run:
             is_reported: Whether Celery has stored the outcome. If not, the run does not count as a
                 success, so that a copy of its message can still give the caller a result.
         """
+        # The second call: after_return came first, and this is task_postrun. Only a reservation can
+        # be left to cancel, because the first call may not have known that the run is over.
         if self._has_ended and RESERVED not in self.headers:
-            return  # the second call: after_return came first, and this is task_postrun
+            return
         self.state = state
         has_reported_success = state == states.SUCCESS and is_reported
         has_succeeded = has_reported_success or self.is_replaced
@@ -321,8 +329,8 @@ class Run:
         holder = Holder(
             task_id, worker, pid, since=self.started_at, fencing_token=lease.fencing_token
         )
-        retry_has_same_arguments = self.retry_record == window.key
-        retry_key = "" if retry_has_same_arguments else self.retry_record
+        retry_has_same_arguments = self.retry_success_key == window.key
+        retry_key = "" if retry_has_same_arguments else self.retry_success_key
         success = Success(window, holder, retry_key)
         # An inner lock may be on another server than the record, so its release cannot write that.
         if isinstance(lease, StoreLease) and not lease.is_over and not self.has_inner_lock:

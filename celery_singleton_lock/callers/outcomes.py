@@ -66,13 +66,14 @@ def prepare_answer(task: Any, ending: Answered, value: Any, is_result_ignored: b
 
 
 def fail_after_discarded(task: Any, request: Context) -> None:
-    """Store REVOKED for all tasks downstream of a call that is not the current run.
+    """Store REVOKED for all tasks downstream of a waiting call that an operator has discarded.
 
-    This also reports the call to its chord, and removes that from ``request``. Left to an older
-    Celery, that raises an error if the chord's body is a chain, and the call could never end.
+    This also reports the call to its chord, and clears ``request.chord``. Otherwise an older Celery
+    would report it, raise an error if the chord's body is a chain, and never end the call.
     """
     error = TaskRevokedError(DISCARDED)
-    task.request_stack.push(copy(request))  # if the call has to wait on, it still needs its chain
+    # A copy, because fail_downstream() clears the chain, which the call needs if it keeps waiting.
+    task.request_stack.push(copy(request))
     try:
         fail_downstream(task, error, states.REVOKED)
     finally:
@@ -82,7 +83,7 @@ def fail_after_discarded(task: Any, request: Context) -> None:
 
 
 def fail_downstream(
-    task: Any, error: Exception, state: str = states.FAILURE, interrupted: str = ""
+    task: Any, error: Exception, state: str = states.FAILURE, interrupted_workflow_id: str = ""
 ) -> None:
     """Store an outcome for all tasks downstream of the current run, which does not run.
 
@@ -92,15 +93,16 @@ def fail_downstream(
     chord, and what comes after a run whose own result is ignored. Some of these depend on its
     version.
 
-    ``interrupted`` is the task id of the run's workflow, if a newer call has interrupted that. Its
-    chords are then revoked, and hear of no part, because the last one would call their errbacks.
-    A chord of which the whole workflow is a part belongs to its caller, and fails as usual.
+    ``interrupted_workflow_id`` is set if a newer call has interrupted the run's workflow. The
+    workflow's chords are then revoked. Their members are not reported to them, because Celery calls
+    a chord's errbacks when the last member is reported. But a chord that has the whole workflow as
+    a member belongs to the workflow's caller, and fails as usual.
     """
     request = task.request
     if request.is_eager:
         return  # its caller gets the error, and does not publish the later steps
     steps = []
-    for step in _find_downstream(task, error, state, interrupted):
+    for step in _find_downstream(task, error, state, interrupted_workflow_id):
         _store(task, step)
         steps.append(step)
     request.chain = None  # else Celery would report the same steps to the chord again
@@ -139,7 +141,7 @@ class _Downstream(NamedTuple):
 
 
 def _find_downstream(
-    task: Any, error: Exception, state: str, interrupted: str
+    task: Any, error: Exception, state: str, interrupted_workflow_id: str
 ) -> Iterator[_Downstream]:
     """All downstream tasks that have no outcome yet, each once.
 
@@ -157,31 +159,32 @@ def _find_downstream(
         (signature, error, state)
         for signature in (*(request.chain or ()), *(request.callbacks or ()))
     ]
-    to_visit += _chord_body(_Downstream(request, error, state), interrupted)
+    to_visit += _chord_body(_Downstream(request, error, state), interrupted_workflow_id)
     for signature, its_error, its_state in to_visit:  # the loop appends to it
         for step in _single_tasks([signature]):
             if step.id in seen:
                 continue
             seen.add(step.id)
             stored = stored_state(task, step.id)
+            downstream = _Downstream(step, its_error, its_state)
             if stored not in states.READY_STATES:
-                yield _Downstream(step, its_error, its_state)
+                yield downstream
             if stored != states.SUCCESS:
-                to_visit += _chord_body(_Downstream(step, its_error, its_state), interrupted)
+                to_visit += _chord_body(downstream, interrupted_workflow_id)
 
 
 def _chord_body(
-    part: _Downstream, interrupted: str
+    part: _Downstream, interrupted_workflow_id: str
 ) -> list[tuple[Mapping[str, Any], Exception, str]]:
     """``[(body, error, state)]`` with which to end the chord of ``part``; ``[]`` without one."""
     member, error, state = part
     if not member.chord:
         return []
     # If the member is the workflow's own task, then the chord is its caller's.
-    is_chord_of_interrupted_workflow = interrupted and interrupted != member.id
-    if is_chord_of_interrupted_workflow and state == states.REVOKED:
+    is_callers_chord = member.id == interrupted_workflow_id
+    if interrupted_workflow_id and not is_callers_chord and state == states.REVOKED:
         body = member.chord
-        member.chord = None
+        member.chord = None  # so that _report_to_chord() leaves it out
         return [(body, error, state)]
     if member.chord.get("subtask_type") != "group":  # Celery passes a group the error unwrapped
         error = ChordError(f"Dependency {member.id} raised {error!r}")

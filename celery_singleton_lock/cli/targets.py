@@ -124,7 +124,7 @@ def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str |
     for word in (argument for argument in arguments if argument in call.args and call.task):
         name, is_named, _ = word.partition("=")
         if is_named and name.isidentifier():  # probably a misspelt name, and so the wrong lock
-            names = ", ".join(call.task._singleton_own_options.signature.parameters)
+            names = ", ".join(call.task._singleton_declared_options.signature.parameters)
             advice = f"If {word} is a value, pass it with --args"
             raise click.UsageError(escape(f"{call.task.name} takes {names}, not {name}. {advice}"))
     return found.key
@@ -167,7 +167,7 @@ def _with_arguments(call: _Call, arguments: Sequence[str]) -> Iterator[_Call]:
     """
     positional = []
     named = {}
-    parameters = call.task._singleton_own_options.signature.parameters if call.task else {}
+    parameters = call.task._singleton_declared_options.signature.parameters if call.task else {}
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     for argument in arguments:
         name, is_named, value = argument.partition("=")
@@ -228,7 +228,7 @@ def _key(call: _Call) -> str:
             return _key_with_headers(lock(app, lock_name, *args), headers)
         except KeyDerivationError as error:
             raise click.UsageError(str(error)) from error
-    options = task._singleton_own_options
+    options = task._singleton_declared_options
     parameters = options.signature.parameters
     names = options.effective_lock_args
     if isinstance(names, tuple):

@@ -53,14 +53,15 @@ _DIGEST = "[0-9a-f]{40}"  # two digits for each byte
 _BUCKET = r"\{\d+}:"
 #: ``1:shop.buy:0d5f…``, or with ``*`` for all locks of that name.
 _LOCK = rf"{FORMAT_VERSION}:.*:(?:{_DIGEST}|\*)"
-#: What follows the prefix in the keys of a lock and of its line: the bucket, then the lock.
-_LOCK_OF_KEY = re.compile(
-    rf"({_BUCKET})(?:line:({_LOCK})(?::queue|:paused|:starts|:limit|:rate)?"
-    rf"|((?:queued:)?{_LOCK}))\Z",
-    re.DOTALL,
-)
+#: The keys of a lock's line and its other data, such as ``line:1:shop.buy:0d5f…:paused``.
+_OF_LINE = rf"line:(?P<lock_of_line>{_LOCK})(?::queue|:paused|:starts|:limit|:rate)?"
+#: The lock key itself, or a :func:`queued_key`.
+_OF_LOCK = rf"(?P<lock_itself>(?:queued:)?{_LOCK})"
+#: What follows the prefix in any of those keys.
+_LOCK_OF_KEY = re.compile(rf"(?P<bucket>{_BUCKET})(?:{_OF_LINE}|{_OF_LOCK})\Z", re.DOTALL)
 _PREFIX = "[^{]*"
-#: The key of a call's own entry, such as ``singleton:{23}:first:1:shop.buy:0d5f…:77c1…``.
+#: A :func:`first_call_key` or a :func:`success_key`: the lock, then the digest of the call, as in
+#: ``singleton:{23}:first:1:shop.buy:0d5f…:77c1…``.
 _CALL_KEY = re.compile(
     f"(?P<bucket>{_PREFIX}{_BUCKET})(?:first|succeeded):(?P<lock>{_LOCK}):{_DIGEST}", re.DOTALL
 )
@@ -203,7 +204,8 @@ def key_with_headers(key: str, headers: Mapping[str, Any]) -> str:
         return key
     name, digest = name_and_digest(key)
     try:
-        # Hash a string. The arguments of a call are a list or a dict, so the two cannot collide.
+        # lock_key() gets a string here, and otherwise a list or a dict. So a key with headers
+        # never equals one without.
         text = encode([digest, {header: _canonical_header(headers[header]) for header in headers}])
     except (NoCanonicalFormError, RecursionError, ValueError):
         reason = f"has a value for {' or '.join(headers)} that JSON cannot serialize"
@@ -246,7 +248,7 @@ def sibling_key(key: str, what: str) -> str:
     return f"{prefix_and_tag}}}:{what}{rest}"
 
 
-def bucket_and_line(key: str) -> tuple[str, str]:
+def fencing_and_line_keys(key: str) -> tuple[str, str]:
     """The key at which a lock's bucket counts fencing tokens, and the key of the lock's line.
 
     The keys of the lock's places, seats and pause begin with that of its line.
@@ -257,12 +259,15 @@ def bucket_and_line(key: str) -> tuple[str, str]:
 
 def wake_key(key: str, owner_token: str) -> str:
     """The key of the list that wakes a run which waits in a lock's line."""
-    _, line = bucket_and_line(key)
+    _, line = fencing_and_line_keys(key)
     return f"{line}:{owner_token}:wake"
 
 
 def wakeups_key(key: str, process: str, is_per_bucket: bool) -> str:
-    """The key of the list that wakes a process: for all locks, or for the bucket of this one."""
+    """The key of the list on which a worker's main process learns which parked run is next.
+
+    One list serves all locks. With shards, as in a cluster, there is one for each bucket.
+    """
     if is_per_bucket:
         prefix_and_tag, _, _ = key.partition("}")
         return prefix_and_tag + "}:calls:" + process
@@ -283,17 +288,20 @@ def message_key(key: str, what: str, digest: str) -> str:
 
 
 def queued_key(key: str) -> str:
-    """The key for the reservation of a run that waits in its queue, beside the lock itself."""
+    """The key that ``delay()`` reserves under ``lock_scope="one_queued_one_running"``.
+
+    A *reservation* says that a call is on its way, so that an equal call need not be sent.
+    """
     return sibling_key(key, "queued")
 
 
 def first_call_key(key: str, digest: str) -> str:
-    """The key that a call with this lock reserves for itself, as the first of all equal ones."""
+    """The key of one call's reservation, where different calls wait for the same lock."""
     return f"{sibling_key(key, 'first')}:{digest}"
 
 
 def displaced_key(key: str, task_id: str) -> str:
-    """Where the reservation of this lock goes if an older call takes it from that task id."""
+    """Where that task id's reservation is moved when an older call arrives late, and runs first."""
     return f"{sibling_key(key, 'displaced')}:{task_id}"
 
 
@@ -340,19 +348,21 @@ def call_digest(
 
 
 def lock_told_by(key: str, prefix: str) -> str | None:
-    """Derive from a key in the store which lock it belongs to, for listing all locks.
+    """The lock key that a key in the store belongs to. It is used to list all locks.
 
-    A lock key, or the key of a reservation, is returned as it is. The key of a line, a pause,
-    an override or a log of starts gives its lock key. Any other key gives ``None``, and so does a
-    key of another app. The pause or override of a whole task gives a key with the digest ``*``.
+    A lock key or a :func:`queued_key` is returned as it is. The key of a line, a pause, an
+    operator's override of a limit, or the starts under ``lock_rate`` gives its lock key. Any other
+    key gives ``None``, and so does a key of another app.
+
+    The pause or override of a whole task gives a key with the digest ``*``.
     """
     if not key.startswith(prefix):
         return None
     found = _LOCK_OF_KEY.match(key, pos=len(prefix))
     if found is None:
         return None
-    tag, lock_of_line, lock_itself = found.groups()
-    return f"{prefix}{tag}{lock_of_line or lock_itself}"
+    lock = found["lock_of_line"] or found["lock_itself"]
+    return f"{prefix}{found['bucket']}{lock}"
 
 
 def name_and_digest(key: str) -> tuple[str, str]:

@@ -191,6 +191,7 @@ class LeaseRenewer:
             self._wakes_at = next_due
         is_notified = self._changed.wait(max(0.0, self._wakes_at - self._clock()))
         self._wakes_at = -math.inf
+        # add() does not notify if its lease is due after this sleep, so look at the queues again.
         return is_notified or next_due is not None or any(self._queues.values())
 
     def _take_due(self) -> list[_Renewal]:
@@ -219,7 +220,7 @@ class LeaseRenewer:
     def _renew(self, store: LockStore, due: list[_Renewal]) -> None:
         """Renew leases of one server in one round trip, and schedule their next renewal.
 
-        If the store refuses a lease, try to restore its lock before reporting it as lost.
+        If the store no longer has a lease's lock, try to restore it before reporting it as lost.
         """
         asked_at = self._clock()
         try:

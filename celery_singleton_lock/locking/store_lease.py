@@ -32,7 +32,8 @@ REDIS_TIMER_SLACK = 0.11
 def new_owner_token(terms: Terms = PLAIN, urgency: int = 0) -> str:
     """A secret for one execution. A redelivered run has the same task id, but another token.
 
-    The token also tells the store the run's limit, rates and urgency.
+    The store also reads the run's limit and rates from it, and its urgency, which comes from the
+    message's priority. ``3.<secret>/100/60000`` allows three runs at once, and 100 starts in 60 s.
     """
     return terms.token(with_urgency(os.urandom(16).hex(), urgency))
 
@@ -60,7 +61,10 @@ class Retrier(Protocol):
     def call_until_answered(
         self, key: str, operation: Callable[[], bool], seconds: float, can_wait: bool = False
     ) -> bool:
-        """Return or raise what the first try does. A thread tries again for up to ``seconds``."""
+        """Return or raise what the first try does. A thread tries again for up to ``seconds``.
+
+        With ``can_wait``, the first try is left out if the server is known to hang.
+        """
 
 
 class StoreLease(Lease):
@@ -78,9 +82,10 @@ class StoreLease(Lease):
         on_freed: Called when this lease has released the lock, or has tried to and the
             store did not answer. It is not called after a loss.
         before_check: Called first by :meth:`check`, to raise an interruption that is due.
-        release_instead: If it is set, it is called in place of the store's ``release``.
+        release_instead: A workflow sets this, to be called in place of the store's ``release``.
         retrier: If it is set, a release that fails is tried again for one ttl.
-        success: If it is set, the release records it.
+        success: With ``lock_duplicate_window``, a run that has succeeded sets this, and the release
+            records it, so that equal calls do not run.
         fencing_token: 0 until the lock is acquired.
     """
 
@@ -110,12 +115,15 @@ class StoreLease(Lease):
         self._state = _State.NEW
         self._expires_at = 0.0
         self._holder: Holder | None = None
+        #: Identifies the store's data. It changes when Redis loses its data.
         self._epoch = ""
+        #: The server that has last confirmed the lease. It changes with a failover.
         self._server = ""
         #: After a refusal: seconds until the lock may be free, even if no release wakes this run.
         self._ask_again_in = 0.0
         #: After a refusal: whether the lock is kept or rate limited, so that no release will come.
         self._waits_only_for_time = False
+        #: After a refusal: since when the lock is kept for a run that is in its queue; else 0.0.
         self._kept_since = 0.0
         self._may_doze_next = False
         self.pid = os.getpid()
@@ -258,7 +266,7 @@ class StoreLease(Lease):
         """
         self.sleep(seconds)
         place = self._place or Place()
-        return self.acquire(Place(place.number, place.served))
+        return self.acquire(Place(place.number, place.served, due_in=None))  # None: it waits here
 
     def sleep(self, seconds: float) -> None:
         """The first half of :meth:`wait`.
@@ -267,7 +275,7 @@ class StoreLease(Lease):
         when it is time to ask again to stay in line.
         """
         place = self._place
-        # The store hands the lock only to a run that is in line, and not noted as in its queue.
+        # The store hands the lock only to a run that is in line, and not requeued to the broker.
         can_be_woken = place and place.number > 0 and place.due_in is None
         if not can_be_woken or seconds <= 0:
             return
@@ -278,16 +286,18 @@ class StoreLease(Lease):
     def _doze(self, seconds: float) -> bool:
         """Sleep without a heartbeat for as long as the store allows. Returns whether it has.
 
-        Only a manual lock dozes, because a run has to notice that its worker stops. It stays alert
-        for one wait before each doze, so a line that moves costs no further round trip.
+        Only ``with lock(...)`` does this, because a task has to notice when its worker stops. One
+        ordinary wait comes before each doze, so a line that moves costs no further round trip.
         """
         store = self._store
         request = self._request
         is_manual_lock = not request.claimant.task_id
         may_doze = is_manual_lock and self._may_doze_next
         if may_doze and self._kept_since:
-            # After a restart, the caller has to look whether the lock is orphaned.
-            may_doze = store.outlived(self.key, self._kept_since) is None
+            # A Redis that has restarted may keep the lock for a run that has ended long ago. Then
+            # the waiter has to stay awake, to find that out.
+            has_restarted = store.outlived(self.key, self._kept_since) is not None
+            may_doze = not has_restarted
         has_dozed = may_doze and store.doze(self.key, request.owner_token, seconds)
         self._may_doze_next = not has_dozed
         return has_dozed
@@ -303,7 +313,7 @@ class StoreLease(Lease):
 
     @property
     def generation(self) -> int:
-        """Under ``"rerun"``, the time in µs by which the store finds the newest run; else 0."""
+        """With ``on_conflict="rerun"``, a timestamp in µs; the newest run has the highest."""
         return self._request.generation.number if self._request.generation else 0
 
     def stay_in_line(self) -> None:
@@ -386,13 +396,15 @@ class StoreLease(Lease):
     def hold(self, seconds: float) -> bool:
         """Promise the lock to the run's next attempt: keep it for ``seconds`` after its release.
 
+        With 0 seconds, this withdraws the promise.
+
         Returns:
             False if the lock was not this lease's any more.
 
         Raises:
             StoreError: The store did not answer.
         """
-        self._has_stale_hold = not seconds
+        self._has_stale_hold = not seconds  # stays so only if the next line raises
         is_ours = self._store.hold(self.key, self._request.owner_token, seconds)
         self._has_stale_hold = False
         return is_ours

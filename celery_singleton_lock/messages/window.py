@@ -54,7 +54,7 @@ def call_window(
     delivery: Delivery,
 ) -> Window | None:
     """The window of a call with this lock key; ``None`` if the task or the call has none."""
-    options = task._singleton_own_options
+    options = task._singleton_declared_options
     if not options.lock_duplicate_window:
         return None
     digest = read_first_digest(headers) or options.call_digest(args, kwargs)
@@ -84,7 +84,7 @@ def record_success(task: Any, success: Success) -> None:
     """Record a success apart from a release, and before it: a duplicate may be next in line."""
     locks = AppLocks.of(task.app)
     record = partial(success.record_in, cast(KnowsCalls, locks.store))
-    ttl = task._singleton_own_options.lock_ttl
+    ttl = task._singleton_declared_options.lock_ttl
     with locks.refusals(UNRECORDED).logged():
         locks.hangs.call_until_answered(success.window.key, record, ttl)
 

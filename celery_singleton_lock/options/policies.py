@@ -99,7 +99,7 @@ class Conflict:
 
     @property
     def was_let_in_before(self) -> bool:
-        """Whether this is a retry or a redelivery, or the task has been requeued."""
+        """Whether this is a retry, a redelivery or a requeued task, which "skip" never drops."""
         return self.was_under_way or self.requeues > 0
 
     def left(self, default: float = math.inf) -> float:
@@ -191,8 +191,8 @@ class Policy:
     """
 
     name: str
-    #: Whether a duplicate ends, as under "skip" and "fail". Then equal calls that pile up in a
-    #: pause become one run, and a ``lock_scope`` may drop any call with the same lock.
+    #: Whether a run that finds its lock held is skipped or fails. Then equal calls that pile up in
+    #: a pause become one run, and a ``lock_scope`` may drop even a call with other arguments.
     drops_duplicates = False
     #: Whether only the newest call counts. Such runs poll and do not wait in line, because the
     #: store keeps the lock for the newest. A callable cannot return such a policy: the store has to
@@ -201,7 +201,7 @@ class Policy:
     #: Whether a run may wait for the outcome of the holder, and not for the lock. The store then
     #: compares calls, and ``Waiting.joined`` names that holder.
     shares_result = False
-    #: Whether it works only if a worker receives each delayed call before that is due.
+    #: Whether the broker has to deliver a message before its countdown is over, as for "debounce".
     needs_delayed_calls = False
     #: Whether a newer call stops the running one, and its workflow.
     interrupts = False
@@ -226,7 +226,7 @@ class Policy:
         return Requeue(countdown=min(conflict.delay, left))
 
     def explain_ending(self, error: LockHeldError) -> str:
-        """For ``celery singleton why``: a reason of its own for this stored error; else empty."""
+        """For ``celery singleton why``: this policy's explanation of a stored error; else empty."""
         return ""
 
     def delay_during_hold(self, delay: float, left: float, min_hold: float) -> float:
@@ -298,7 +298,7 @@ def policy_name(on_conflict: OnConflict, conflict: Conflict) -> str:
 def decide(policy: Policy, conflict: Conflict, is_late_duplicate: bool = False) -> Outcome:
     """What happens to the run under that policy.
 
-    In these cases, the run is requeued although the policy would skip or fail it (R5):
+    In these cases, the run is requeued although the policy would skip or fail it:
 
     - The lock is held under the run's own task id.
     - An operator has paused the lock.
@@ -316,8 +316,10 @@ def decide(policy: Policy, conflict: Conflict, is_late_duplicate: bool = False) 
     if conflict.is_with_itself or waits_for_pause:
         return _how_to_wait(conflict, Requeue(conflict.delay))
     outcome = policy.decide(conflict)
-    has_waited = policy.drops_duplicates and conflict.was_let_in_before and not is_late_duplicate
-    must_run = conflict.was_under_way or has_waited
+    is_too_late_to_drop = (
+        policy.drops_duplicates and conflict.was_let_in_before and not is_late_duplicate
+    )
+    must_run = conflict.was_under_way or is_too_late_to_drop
     if must_run and isinstance(outcome, (Skip, Fail)):
         outcome = Requeue(conflict.delay)
     if not isinstance(outcome, Requeue):

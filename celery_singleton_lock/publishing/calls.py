@@ -16,15 +16,15 @@ logger = get_logger(__name__)
 
 
 def check_options(
-    task: Any, options: dict[str, Any], is_canvas_step: bool = False
+    task: Any, options: dict[str, Any], is_sent_by_canvas: bool = False
 ) -> dict[str, Any]:
     """The options of one call, checked: it cannot have lock options of its own."""
-    if task._singleton_own_options is None or not any(map(option_meant, options)):
+    if task._singleton_declared_options is None or not any(map(option_meant, options)):
         return options
     try:
         check_call_options(task.name, options)
     except ConfigurationError as error:
-        if not is_canvas_step:
+        if not is_sent_by_canvas:
             raise
         # A run that has ended publishes this call. If it was not published, its callers would
         # wait for ever.
@@ -39,12 +39,12 @@ def make_call(
     kwargs: Any,
     serializer: str | None = None,
     headers: Any = None,
-    is_canvas_step: bool = False,
+    is_sent_by_canvas: bool = False,
     **_: Any,
 ) -> Call | None:
     """One call of the task; ``None`` if it takes no lock.
 
-    ``is_canvas_step`` says that the run which has just ended publishes it, such as the next
+    ``is_sent_by_canvas`` says that the run which has just ended publishes it, such as the next
     step of a chain. The other arguments are those of ``apply_async``.
     """
     options = task._singleton_options
@@ -62,7 +62,7 @@ def make_call(
     except TypeError:
         return None  # Celery raises the same error before it publishes
     except KeyDerivationError as error:
-        if not is_canvas_step:
+        if not is_sent_by_canvas:
             raise
         # A run that has just succeeded publishes this call, and would fail with an error here.
         logger.error("%s. The call is published anyway, and will fail in the worker", error)
@@ -80,7 +80,7 @@ def arguments_as_sent(task: Any, args: Any, kwargs: Any, serializer: str | None 
     serializer = serializer or task.serializer or task.app.conf.task_serializer
     if serializer != "pickle":
         args, kwargs = plain_arguments(task, args, kwargs)
-    options = task._singleton_own_options
+    options = task._singleton_declared_options
     if options is None:
         return args, kwargs
     has_callable = callable(options.lock_args) or callable(options.lock_idempotency_key)

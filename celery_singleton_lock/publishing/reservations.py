@@ -1,9 +1,13 @@
-"""Publishes calls, and reserves those whose lock begins at the publish.
+"""Publishes calls, and keeps duplicates out of the queue if the task's ``lock_scope`` says so.
 
-A reservation belongs to a task id, and has a digest of the call's arguments. A lock has only one,
-so each further call in its line reserves a key of its own: see ``QueuedCall``. An order always
-does: see ``LockOptions.reserves_only_call``. The reserved key travels in the message, because
-during a deploy the worker may derive another one.
+With such a scope, ``delay()`` *reserves* a key in the store before it sends the message. An equal
+call finds that reservation, and is not sent. A reservation belongs to a task id, and has a digest
+of the call's arguments.
+
+The reserved key is usually the lock key. But different calls may wait for one lock, so each further
+one reserves a key of its own: see ``QueuedCall``. With ``"wait"``, ``"one_in_total"`` and a
+duplicate window, every call does. The message names the reserved key, because during a deploy the
+worker may derive another one.
 
 What becomes of a duplicate that reaches a worker is decided in ``options/policies``.
 """
@@ -104,7 +108,7 @@ class Call(NamedTuple):
 
     @property
     def is_to_be_reserved(self) -> bool:
-        """Whether the task's ``lock_scope`` excludes duplicates from the publish on, and can."""
+        """Whether the task's ``lock_scope`` deduplicates calls here, and the key is known."""
         return self.options.lock_scope in DEDUPLICATING_SCOPES and bool(self.key)
 
     def claimant(
@@ -123,10 +127,12 @@ class Call(NamedTuple):
         claimant = QueuedCall(
             task_id_str(task_id), socket.gethostname(), os.getpid(), call=fingerprint
         )
+        # If so, the store reserves only the call's own key, even if the lock key is free.
         claimant.leaves_lock_free = self.options.reserves_only_call
-        digest = fingerprint.lstrip(UNSTORED + UNSURE)  # those two flags stand before it
+        digest = fingerprint.lstrip(UNSTORED + UNSURE)  # flags: result ignored, may expire
         if digest:
             claimant.own_key = first_call_key(lock_key, digest)
+            # If so, any call with this lock makes this one a duplicate, and not only an equal one.
             claimant.yields_to_any = self.options.policy.drops_duplicates
         return claimant
 
@@ -150,7 +156,7 @@ class PublishHooks:
 def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     """Whether the caller can save itself deriving the lock key.
 
-    It otherwise does so at least to check the arguments. That cannot fail for plain values.
+    Normally it derives the key to reject bad arguments early. Plain values are never rejected.
     """
     if options.lock_scope in DEDUPLICATING_SCOPES or options.hooks(PublishHooks):
         return False  # the caller itself uses the key
@@ -224,8 +230,8 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
             feature.on_publish(call, headers)
             message = feature.message_options(task, call, message)
         message = {**message, "headers": headers}
-    if call.options.answers_late_repeats:
-        message = with_message_id(message)  # already now, because its id says when it is due
+    if call.options.answers_late_repeats:  # it has a duplicate window, which delay() checks
+        message = with_message_id(message)  # _due_time() reads the time of the publish from the id
 
     def send_with_id(**more: Any) -> Any:
         return send(**with_message_id({**message, **more}))
@@ -264,12 +270,13 @@ def _reserve_and_send(
         due_us = round(_due_time(task, message) * 1_000_000)
         claimant.window = new_window(call.options, record_key, due_us)
     keys = claimant.possible_keys(key)  # until the store has said which it has reserved
-    if not keys:
+    if not keys:  # it may reserve only a key of its own, but its arguments have no digest
         return send()
     try:
         reservation = _reserve(task, locks, key, call, claimant, message)
     except StoreError as error:
-        # Nothing is lost, because the run asks for the lock when it starts.
+        # Send it all the same, because its run asks for the lock when it starts. The store may have
+        # reserved a key before the error, so the message names all possible ones.
         locks.outages.record_failure(
             error, key, "calls are published without checking for duplicates"
         )
@@ -397,7 +404,8 @@ def _reserve(
     seconds = _reservation_ttl(task, call.options, message)
     give_up_at = time.monotonic() + RELEASE_TIMEOUT
     while True:
-        reservation = locks.hangs.call(key, partial(locks.store.reserve, key, claimant, seconds))
+        reserve = partial(locks.store.reserve, key, claimant, seconds)
+        reservation = locks.hangs.call(key, reserve)  # raises at once if the store is known to hang
         holder = reservation.holder
         if reservation.is_reserved:
             return reservation
@@ -415,7 +423,7 @@ def _reserve(
             if not reservation.is_running or not is_finished(task, holder.task_id):
                 return reservation
             # The holder's result is stored, and its lock is about to be free. If the caller knows
-            # the result already, it expects a new run (R5), so wait a moment for the release.
+            # the result already, it expects a new run, so wait a moment for the release.
             if time.monotonic() < give_up_at:
                 time.sleep(POLL_INTERVAL)
                 continue
@@ -460,7 +468,8 @@ def _is_duplicate_of_holder(
         return False  # the policy lets every other call run
     if _is_current_run(task.app, task_id):
         return False  # a run may publish its own successor
-    will_holder_run = refusal.is_running or refusal.is_sure
+    holder_may_expire = not refusal.is_sure
+    will_holder_run = refusal.is_running or not holder_may_expire
     if not will_holder_run and not _may_expire(task, message):
         return False  # the earlier run may never start, and this call has to run
     return options.on_conflict == "fail" or _can_get_holders_result(task, message, refusal)
@@ -484,12 +493,15 @@ def _can_get_holders_result(
     if readers == "caller":
         _warn_of_rpc(task)
         return False
-    if not reservation.is_stored:
+    holder_ignores_result = not reservation.is_stored
+    if holder_ignores_result:
         return False
     # If the holder has ended, its result may have expired since, or a caller may have deleted it.
     if reservation.holder.state == "succeeded":
         return has_succeeded(task, task_id)
-    return not reservation.is_over or is_finished(task, task_id)
+    if reservation.is_over:
+        return is_finished(task, task_id)  # whether the result backend still has its outcome
+    return True
 
 
 def _warn_of_rpc(task: Any) -> None:

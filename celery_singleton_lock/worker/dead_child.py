@@ -62,6 +62,7 @@ class DeadChildrenStep(bootsteps.StartStopStep):
 
     def start(self, worker: Any) -> None:
         """Celery's hook, once the pool has started."""
+        # On a reconnect, Celery calls the pool's flush(), if it has one. That forgets running jobs.
         if worker.pool.flush and AppLocks.of(worker.app).runs_in_children:
             worker.pool.flush = partial(_flush_all_but_running, worker.pool.flush)
 
@@ -75,7 +76,7 @@ class DeadChildrenStep(bootsteps.StartStopStep):
 
 
 def _flush_all_but_running(flush: Callable[[], None]) -> None:
-    with kept_in_pool(running()):
+    with kept_in_pool(running()):  # gives the pool back those that it forgets
         flush()
 
 
@@ -93,8 +94,8 @@ def release_lock(request: BaseRequest, will_run_again: bool) -> None:
         return
     key = claim.key
     mark = None
-    # If the child stored SUCCESS before it died, leave a success marker in Redis, so that the task
-    # does not run again if its message is redelivered.
+    # If this delivery of the message, or another, has stored SUCCESS, leave a success marker in
+    # Redis. Then the task does not run again if the message is redelivered.
     with without_forks():  # a child that is forked during this query could inherit a locked mutex
         reopen_dropped_connections()
         has_succeeded = has_a_copy_succeeded(task, request.id, delivery)
@@ -104,8 +105,8 @@ def release_lock(request: BaseRequest, will_run_again: bool) -> None:
     if mark:
         mark = mark._replace(is_needed=True)  # even if no copy has asked for the lock so far
     holder = None
-    consequence = "a duplicate of a task that was killed may be published"
-    with locks.refusals(consequence).logged():  # an error of the store must not stop the release
+    store_errors = locks.refusals("a duplicate of a task that was killed may be published")
+    with store_errors.logged():  # and not raised, because the release has to be tried in any case
         is_one_in_total = options_of(request).lock_scope == "one_in_total"
         if is_one_in_total and will_run_again and not has_succeeded:
             request.keep_lock_for_redelivery()
@@ -129,6 +130,7 @@ def release_lock(request: BaseRequest, will_run_again: bool) -> None:
 
 def _record_success(request: BaseRequest, key: str) -> None:
     """With ``lock_duplicate_window``, keep equal calls from running too."""
+    # Inside a workflow, `key` may be that of an inner lock. Successes go by the task's own key.
     key = lock_keys(request.app, key, request.message).named
     headers = {**request.message.headers, **request.request_dict}
     window = call_window(request.task, key, request.args, request.kwargs, headers, request.delivery)

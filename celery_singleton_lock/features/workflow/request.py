@@ -58,8 +58,8 @@ class StepRequest(SingletonRequest):
             return None
         return read_step_header(headers, AppLocks.of(self.app).address.key_prefix)
 
-    def _message_key(self) -> str | None:
-        key = super()._message_key()
+    def _load_options_and_key(self) -> str | None:
+        key = super()._load_options_and_key()
         if not (key and self.sent):
             return key
         keys = choose_keys(self.sent.workflows, key)
@@ -153,7 +153,9 @@ class StepRequest(SingletonRequest):
             try:
                 revoked = TaskRevokedError(reason)
                 first_id = member.workflow.task_id
-                fail_downstream(self.task, revoked, states.REVOKED, interrupted=first_id)
+                fail_downstream(
+                    self.task, revoked, states.REVOKED, interrupted_workflow_id=first_id
+                )
             except Exception as error:  # noqa: BLE001 -- Celery reports a backend that is down
                 logger.debug("Could not fail the tasks that follow task %s: %r", self.id, error)
             self.task.request_stack.pop()

@@ -232,7 +232,7 @@ class _Step:
         error = _log_revoked(run, flow)
         if self._is_poll:
             run.task.request.callbacks = [run.task.request.args[1]]  # the body of its chord
-        fail_downstream(run.task, error, states.REVOKED, interrupted=flow.task_id)
+        fail_downstream(run.task, error, states.REVOKED, interrupted_workflow_id=flow.task_id)
         return prepare_skip(run.task, ending, error, run.is_result_ignored)
 
     def end(self, state: str | None, retval: Any) -> None:

@@ -330,7 +330,7 @@ class Search:
         show all of them here as they were, and it shows no headers.
         """
         task = self._app.tasks.get(about["name"])
-        options = getattr(task, "_singleton_own_options", None)
+        options = getattr(task, "_singleton_declared_options", None)
         if options is None or options.lock_headers:
             return None
         try:

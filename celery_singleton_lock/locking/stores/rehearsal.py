@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
 from ...errors import StoreError
-from ..keys import bucket_and_line, bucket_keys, lock_key, message_key, probe_key, sibling_key
+from ..keys import bucket_keys, fencing_and_line_keys, lock_key, message_key, probe_key, sibling_key
 from .base import Claimant, LockRequest, LockStore, Parked, ParkedRun
 from .operations import Operation, RunsOperations
 
@@ -73,7 +73,7 @@ def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collectio
     wanted = sorted(
         {sample for name, kinds in locks for sample in _sample_keys(prefix, name, kinds)}
     )
-    _, line = bucket_and_line(key)
+    _, line = fencing_and_line_keys(key)
     try:
         store.agree(buckets)
         if ours:
@@ -85,7 +85,7 @@ def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collectio
         _park_one_run(store, key)
     except StoreError as error:
         if ours and error.is_refused and re.search(r"\bkeys?\b", str(error)):
-            counters = (counter for counter, _ in map(bucket_and_line, buckets))
+            counters = (counter for counter, _ in map(fencing_and_line_keys, buckets))
             _name_refused_key(ours, (*counters, key, line, ours.box_of("check", key), *wanted))
         raise
     return ahead
@@ -94,7 +94,7 @@ def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collectio
 def _sample_keys(prefix: str, lock_name: str, kinds: Collection[str]) -> Iterator[str]:
     """One key of each kind that a lock of this name can have."""
     key = lock_key(prefix, lock_name, ())
-    _, line = bucket_and_line(key)
+    _, line = fencing_and_line_keys(key)
     yield from (key, line, f"{line}:queue", message_key(key, "done", "0"))
     yield from (sibling_key(key, kind) for kind in kinds)
 

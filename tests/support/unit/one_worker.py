@@ -44,7 +44,7 @@ class OneWorker:
         """Deliver a message. Returns "waits" if it was requeued, and else the stored state."""
         request = {"id": task_id, "value": value, "message": uuid4().hex, **request}
         how = {"owner_token": uuid4().hex, "message_id": request["message"], "can_be_parked": True}
-        if terms := self.task._singleton_own_options.message_terms(request.get("headers", {})):
+        if terms := self.task._singleton_declared_options.message_terms(request.get("headers", {})):
             how["owner_token"] = terms.token(how["owner_token"])
         sent = delivered(self.app, {"headers": {}, "delivery_info": {}, **request}, **how)
         build_tracer(self.task.name, self.task, app=self.app)(task_id, (value,), {}, sent)

@@ -13,7 +13,7 @@ from importlib.resources import files
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from ...keys import bucket_and_line
+from ...keys import fencing_and_line_keys
 from .constants import CONSTANTS
 
 #: ``-- KEYS  lock  the lock key``, or ``-- ARGV  [may_wait]  …`` for an optional value.
@@ -80,7 +80,7 @@ class Script(NamedTuple):
         pick = itemgetter(first, *more) if more else itemgetter(slice(first, first + 1))
 
         def arrange(key: str, named: Mapping[str, Any]) -> tuple[Any, ...]:
-            bucket, line = bucket_and_line(key)
+            bucket, line = fencing_and_line_keys(key)
             values: tuple[Any, ...] = pick((key, bucket, line, "", *named.values()))
             return values
 

@@ -8,11 +8,21 @@
 -- If the lock has seats, the script chooses one: the run's own, a free one, or one that is in the
 -- way. It then treats that seat as it treats a lock.
 --
--- A line that begins with USES includes files from ../includes: see ../README.md.
+-- An entry is the hash of a lock or a seat. Its state is "free", "held", "kept" (for a task id that
+-- is not running), "handed_over" (to the next run in line, its heir) or "guard" (the lock has seats,
+-- and its own key only stands for them). These of its fields need a word:
+--
+--   others         1 if another run waits or has asked, so the release cannot take its fast path
+--   met            1 if a copy of the holder's message has asked for the lock
+--   next, follows  under "rerun": the runs that come next, and whether the lock is kept for one
+--   rouses         shows waiters that this holder's release wakes them, unlike an older version's
+--
+-- A line that begins with USES includes files from ../includes: see ../README.md. Some are loaded
+-- only when they are needed, and their functions are called like seats().index(key).
 --
 -- KEYS  lock                lock key
--- KEYS  bucket              the lock's bucket
--- KEYS  line                the lock's line
+-- KEYS  bucket              hash: the fencing counter and the epoch of the lock's bucket
+-- KEYS  line                sorted set: the runs that wait for the lock
 -- KEYS  [mark]              exists if a copy of the run's message has succeeded
 -- KEYS  [reserved]          the run's reservation beside its lock
 -- KEYS  [newest]            hash: task name -> JSON: the newest of its runs that has had the lock
@@ -28,10 +38,10 @@
 -- ARGV  [asked_served]      the line's count of served runs when this run first joined
 -- ARGV  [due_in_ms]         ms until the run asks again, from its queue; 0 if it is awake
 -- ARGV  [place_ms]          ms that the place lives; 0: the run only gets or retains its number
--- ARGV  [own_message]       identifies the run's message; "*": it continues a run
+-- ARGV  [own_message]       identifies the run's message; "*" for a retry or a replacement
 -- ARGV  [period_ms]         the run's minimum hold
 -- ARGV  [keep_ms]           ms that the reservation lives on if the lock is refused
--- ARGV  [update_of]         task name under "rerun"
+-- ARGV  [rerun_task]        task name under "rerun"
 -- ARGV  [asked_generation]  the run's generation, a time in µs, or 0 for now
 -- ARGV  [newest_ms]         ms that the run's generation is remembered once it has the lock
 -- ARGV  [may_expire]        1 if the run's message may expire, so the lock is never kept for it
@@ -45,7 +55,7 @@
 --            is_done        a copy of the run's message has succeeded, or an equal call has
 --            success        the run of that equal call, as for holder. No other field follows
 --            holder         task_id, worker, pid, since_us, fencing_token: of the run that is in
---                           the way. Without it, only admission keeps the run from the lock
+--                           the way. Without it, only a pause or a rate keeps the run waiting
 --            free_in_ms     ms until the lock may be free
 --            kept_for       what the lock is kept for: see state.lua
 --            kept_since_us  since when it is kept for a run in its queue
@@ -61,11 +71,12 @@
 --            is_newest      no newer run of the task waits for the lock
 --            is_superseded  a newer run of the task has had the lock; it is given as the holder
 
--- The fast path: the lock key does not exist, and no run is in line. grant() writes the hash, whose
--- fields entry.lua lists, and sets its ttl. It returns nil unless that fails. If the lock is held,
--- the script goes on to the numbered steps below, and step 6 refuses it.
+-- The fast path: the lock key does not exist, and no run is in line. grant() writes the hash, and
+-- sets its ttl. If the lock is held, the script goes on to the numbered steps below, and step 6
+-- refuses it. None of the keys given to may_grant_at_once() may exist, and lock stands in for those
+-- that were not passed.
 -- USES  admission_fast fencing
-if not update_of
+if not rerun_task
   and may_grant_at_once(own_token, lock, line, line .. ":queue", mark or lock, reserved or lock,
     record or lock)
 then
@@ -73,28 +84,29 @@ then
   if own_message then
     redis.call("HSET", lock, "message", fencing_token .. " " .. own_message)
   end
-  return grant(lock, "owner_token", own_token, ttl_ms,
+  local failure = grant(lock, "owner_token", own_token, ttl_ms,
     "task_id", own_task_id, "worker", own_worker, "pid", own_pid, "call", own_call,
     "since_us", now, "fencing_token", fencing_token, "rouses", fencing_token)
-    or now .. " " .. fencing_token .. " " .. epoch .. " 0"
+  return failure or now .. " " .. fencing_token .. " " .. epoch .. " 0"
 end
 
--- The same for a run with a limit or a rate.
+-- The same for a run with a limit or a rate. Its owner token then has a dot or a slash.
 -- USES  take_at_once
-local at_once = not update_of and string.find(own_token, "[./]") and take_at_once().answer()
+local at_once = not rerun_task and string.find(own_token, "[./]") and take_at_once().answer()
 if at_once then
   return at_once
 end
 
--- The second fast path: the lock was handed to the asking run.
+-- The second fast path: the lock was handed to the asking run. unpack({mark}) passes no argument if
+-- there is no mark.
 -- USES  entry take
 local entry = read_entry(lock)
-if is_handed_to(entry, own_token) and not (update_of or reserved)
+if is_handed_to(entry, own_token) and not (rerun_task or reserved)
   and entry.follows == "" and entry.met == "" and may_grant_at_once(own_token, unpack({mark}))
   and not (record and redis.call("EXISTS", record) == 1) then
   local fencing_token, epoch, now = next_fencing_token(bucket)
-  return take(lock, now, fencing_token, "heir", "", "others", "1")
-    or now .. " " .. fencing_token .. " " .. epoch .. " 0"
+  local failure = take(lock, now, fencing_token, "heir", "", "others", "1")
+  return failure or now .. " " .. fencing_token .. " " .. epoch .. " 0"
 end
 
 -- USES  clock replication same_call kept limit ttl paused_by seats rousing line own_place hand_over
@@ -108,9 +120,10 @@ if may_have_seats then
   entry = choose_seat().own_entry()
 end
 
--- 2. An heir that may not start returns to the line. A pause may have begun after the hand-over,
--- and the operator may have seen by now that no run holds the lock. Or an earlier release has handed
--- it over, and does not know rates. A run that was started again needs another start, too.
+-- 2. A run that was handed the lock returns to the line if it may not start now. A pause may have
+-- begun since, and the operator may rely on it that nothing starts. Or the hand-over came from an
+-- older version of this package, which ignores rates. A run that Celery has started again in
+-- another process counts against its rate again.
 local is_started_again = entry.owner_token == own_token and entry.pid ~= own_pid
 if (is_handed_to(entry, own_token) and wait_before_grant(own_token))
   or (is_started_again and wait_for_rate(own_token)) then
@@ -131,7 +144,7 @@ local has_reserved = reserved and reservation.state == "kept" and reservation.ta
 local function refuse(holder, answer)
   local has_owner = entry.state == "held" or entry.state == "guard"
   local is_own_copy = holder and holder.task_id == own_task_id and own_task_id ~= ""
-    and answer.kept_for ~= "time"
+    and answer.kept_for ~= "time"  -- kept only for a minimum hold, so that run has ended
   if asked_place and not is_own_copy then
     answer.number, answer.served, answer.seen = stand_in_line(own_number, own_served)
     answer.is_first = answer.seen >= MOST_PASSES and is_first_in_line(answer.number) or nil
@@ -146,11 +159,11 @@ local function refuse(holder, answer)
   if is_own_copy and has_owner then  -- the holder's release has to leave the mark for this copy
     redis.call("HSET", lock, "met", 1, "others", 1)
   end
-  if update_of then
+  if rerun_task then
     answer.generation = rerun().own_generation()
     answer.is_newest = not (answer.is_superseded or is_own_copy) and rerun().note_as_follower(entry)
   end
-  force_replication()
+  force_replication()  -- if replicas confirm answers, a primary that was cut off must not refuse
   if holder then
     answer.is_same_call = is_same_call(holder.call, own_call) or nil
     answer.holder = {
@@ -184,7 +197,7 @@ if entry.owner_token ~= own_token then
     force_replication()
     return cjson.encode({is_done = true, success = success})
   end
-  local newer = update_of and rerun().superseding()
+  local newer = rerun_task and rerun().superseding()
   if newer then
     return refuse(newer, {is_superseded = true})
   end
@@ -201,7 +214,7 @@ local is_holder = entry.owner_token == own_token
 local is_for_us = entry.state == "free" or is_holder or is_handed_to(entry, own_token)
   or (entry.state == "kept" and entry.task_id == own_task_id and own_task_id ~= ""
     and not is_of_other_call(entry, own_message))
-  or (update_of and rerun().may_follow(entry))
+  or (rerun_task and rerun().may_follow(entry))
 if not is_for_us then
   return refuse(entry, {
     free_in_ms = redis.call("PTTL", entry.key == lock and lock or seats().next_to_expire()),
@@ -238,6 +251,8 @@ if entry.state == "free" then
     else
       free_in_ms = redis.call("PTTL", line .. ":" .. place.owner_token)
     end
+    -- Name the waiting run as the holder. Its number is its arrival in µs, less the head start that
+    -- its priority gives it.
     place.since_us = string.format("%.0f", place.number + head_start(place.owner_token))
     place.fencing_token = "0"
     return refuse(place, {free_in_ms = free_in_ms})
@@ -248,7 +263,8 @@ if entry.state == "free" then
 end
 
 -- 9. Take the entry. A holder whose reply was lost only gets the full ttl again.
-local key, since_us, fencing_token, epoch, failure = entry.key, entry.since_us, entry.fencing_token
+local key, since_us, fencing_token = entry.key, entry.since_us, entry.fencing_token
+local epoch, failure
 if is_holder and entry.pid == own_pid then
   epoch = redis.call("HGET", bucket, "epoch") or ""
   failure = set_ttl(key, ttl_ms)
@@ -279,7 +295,7 @@ else
   if entry.follows ~= "" or entry.met ~= "" then
     redis.call("HSET", key, "follows", "", "met", is_holder and entry.met or "")
   end
-  if update_of then
+  if rerun_task then
     rerun().note_as_newest(since_us, fencing_token)
   end
   failure = take(key, since_us, fencing_token,
@@ -300,5 +316,5 @@ end
 if has_reserved then
   redis.call("DEL", reserved)
 end
-local generation = update_of and rerun().own_generation() or "0"
+local generation = rerun_task and rerun().own_generation() or "0"
 return table.concat({since_us, fencing_token, epoch, generation}, " ")

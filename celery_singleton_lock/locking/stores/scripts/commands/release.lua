@@ -21,8 +21,8 @@
 --          error: released, but Redis has refused the mark. If it has refused a record, a list of
 --          that answer and the text of the error
 
--- The fast path: no other run waits for the lock or has asked for it. A script that changes this
--- for a lock sets the lock's field others.
+-- The fast path: no other run waits for the lock or has asked for it. Any script that lets another
+-- run wait sets the lock's field "others". The field "next" has the runs that follow under "rerun".
 if not (at_least_ms or may_wait or record) then
   local owner_token, others, packed_next = unpack(
     redis.call("HMGET", lock, "owner_token", "others", "next"))
@@ -34,7 +34,8 @@ if not (at_least_ms or may_wait or record) then
     return 1
   end
 -- USES  leave_at_once
-  if owner_token == "*" and (packed_next or "") == "" and leave_at_once() then  -- "*": it has seats
+  -- With the owner "*", the lock has seats. leave_at_once() frees the caller's, if nobody waits.
+  if owner_token == "*" and (packed_next or "") == "" and leave_at_once() then
     if mark then
       return redis.pcall("SET", mark, 1, "PX", mark_ms).err or 1  -- always for a seat: see the end
     end
@@ -45,8 +46,9 @@ end
 -- USES  limit entry seats rousing line expiry guard pass_on keep successes
 
 if may_wait then
-  -- If a coroutine was cancelled, its thread may still doze at this place.
-  rouse({own_token}, {redis.call("GET", line .. ":" .. own_token)})
+  -- If a coroutine was cancelled, its thread may still be asleep at this place in line. Wake it.
+  local own_place = redis.call("GET", line .. ":" .. own_token)
+  rouse({own_token}, {own_place})
   leave_line(own_token)
 end
 local wants_seat = token_limit(own_token) > 0
@@ -59,7 +61,8 @@ if is_ours then
     keep_ms = math.max(keep_ms, min_hold_left(tonumber(at_least_ms), entry.since_us))
   end
   if keep_ms > 0 then
-    keep(entry, keep_ms, entry.others ~= "")
+    local may_have_waiters = entry.others ~= ""
+    keep(entry, keep_ms, may_have_waiters)
   else
     pass_on(entry)
   end
@@ -68,14 +71,15 @@ else
     guard().settle()  -- the caller may have blocked free seats for the runs behind it
   end
   if may_wait then
-    rouse_watchers_if_needed(entry.state)
+    rouse_watchers_if_needed(entry.state)  -- the first in line, who watch for the lock's expiry
   end
 end
 
 -- The mark and the records come after the lock is freed. When memory is short, Redis refuses
 -- commands that need more of it, but only until the script has written something.
 local answer = is_ours and 1 or 0
--- A copy that an older release has refused is not noted in a seat, so assume that there is one.
+-- "met" says that a copy of the message has asked for the lock. Older versions of this package do
+-- not set it in a seat, so a seat always gets the mark.
 if mark and (is_marked or wants_seat or (is_holder and entry.met ~= "")) then
   local refusal = redis.pcall("SET", mark, 1, "PX", mark_ms).err
   if is_ours and refusal then

@@ -9,7 +9,8 @@
 -- USES  replication renewal
 
 if redis.call("HGET", lock, "owner_token") ~= own_token then
-  force_replication()
+  force_replication()  -- if replicas confirm answers, a primary that was cut off must not say no
   return 0
 end
+-- A PEXPIRE, except that it never shortens the lock of a workflow, which the token identifies.
 return renew(lock, own_token, ttl_ms)

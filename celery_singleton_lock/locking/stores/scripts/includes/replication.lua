@@ -8,8 +8,8 @@
 
 local function force_replication()
   if IS_CONFIRMED == 1 then
-    -- As bucket_and_line() in locking/keys.py. A renewal is not given that key: while a cluster
-    -- moves a slot, it refuses a script whose keys lie on both nodes.
+    -- As fencing_and_line_keys() in locking/keys.py. A renewal is not given that key: while a
+    -- cluster moves a slot, it refuses a script whose keys lie on both nodes.
     local bucket = string.match(lock, "^[^}]*}") .. ":fencing"
     -- Avoid HSET where possible, because Redis refuses it when memory is short.
     if redis.call("PEXPIRE", bucket, "1000000000000") == 1 then

@@ -3,7 +3,7 @@
 --
 -- LAZY
 -- USES  clock followers
--- NEEDS newest update_of asked_generation newest_ms may_expire
+-- NEEDS newest rerun_task asked_generation newest_ms may_expire
 -- NEEDS own_task_id own_worker own_pid own_call
 
 local asked_us, generation = now_in_us(), asked_generation
@@ -24,7 +24,7 @@ local function is_newer(recorded)
 end
 
 local function is_kept_for_task(entry)
-  return entry.state == "kept" and entry.follows == update_of
+  return entry.state == "kept" and entry.follows == rerun_task
 end
 
 -- Whether the lock is kept for a follower of this task that is not newer than this run.
@@ -34,7 +34,7 @@ end
 
 -- The newer run of the task that has had the lock already, if there is one.
 local function superseding()
-  local packed = redis.call("HGET", newest, update_of)
+  local packed = redis.call("HGET", newest, rerun_task)
   local run = packed and cjson.decode(packed)
   return run and is_newer(run.generation) and run
 end
@@ -43,13 +43,13 @@ end
 -- Returns whether this run is the newest. If its message may expire, nothing is noted.
 local function note_as_follower(entry)
   local by_task = followers().decoded(entry.next)
-  local follower = by_task[update_of]
+  local follower = by_task[rerun_task]
   if is_kept_for_task(entry) and is_newer(entry.generation) then
     return false
   elseif follower and is_newer(follower.generation) then
     return false
   elseif not may_expire and redis.call("EXISTS", lock) == 1 then
-    by_task[update_of] = {
+    by_task[rerun_task] = {
       generation = generation, task_id = own_task_id, worker = own_worker, pid = own_pid,
       call = own_call,
       since_us = follower and follower.since_us or string.format("%.0f", now_in_us()),
@@ -61,7 +61,7 @@ end
 
 -- Remember that this run has had the lock, so that older runs of the task are refused.
 local function note_as_newest(since_us, fencing_token)
-  redis.call("HSET", newest, update_of, cjson.encode({
+  redis.call("HSET", newest, rerun_task, cjson.encode({
     generation = generation, task_id = own_task_id, worker = own_worker, pid = own_pid,
     since_us = since_us, fencing_token = fencing_token,
   }))
