@@ -10,7 +10,7 @@ from support.apps.worker_app import new_app
 
 LONG = 600.0
 
-app = new_app("shop_app")
+app = new_app(__name__)
 #: Not shared, which would bind these tasks to every app that other tests make.
 locked_task = partial(app.task, shared=False, base=SingletonTask)
 #: Only with this setting does the process know the task: code that is older, or not imported.

@@ -65,7 +65,7 @@ def new_app(name: str, **options: Any) -> Celery:
     return app
 
 
-app = new_app("worker_app")
+app = new_app(__name__)
 
 #: Not shared, which would bind these tasks to every app that other tests make.
 task = partial(app.task, shared=False)

@@ -120,7 +120,7 @@ def add_tasks(app: Celery) -> Celery:
     return app
 
 
-app = add_tasks(new_app("workflow_app", set_as_current=False))
+app = add_tasks(new_app(__name__, set_as_current=False))
 if app.conf.get("never_looks"):
     from celery_singleton_lock.features.workflow.waiting import Waits
 

@@ -37,7 +37,7 @@ _TUTORIAL_APP = next(
     block for block in blocks(ROOT / "docs" / "tutorial" / "first-lock.md") if block.name
 )
 #: A command that goes on until it is stopped: a reader opens another terminal.
-_WORKER = re.compile(r"celery (-A \w+ worker\b.*)")
+_WORKER = re.compile(r"celery (-A [\w.]+ worker\b.*)")
 #: One that ends, and needs no shell.
 _COMMAND = re.compile(r"celery ([^$|&;\n]*)\n")
 #: One that waits for a second for the workers' answers, which is too short on a busy machine.
