@@ -64,4 +64,4 @@ from .telling import *  # noqa: E402, F403
 from .wildcards import *  # noqa: E402, F403
 
 #: All tests and fixtures. A fixed list could leave out a new test without anybody noticing.
-__all__ = [name for name in dir() if not name.startswith("_")]
+__all__ = [name for name in list(globals()) if not name.startswith("_")]
