@@ -286,7 +286,7 @@ class StoreLease(Lease):
     def _doze(self, seconds: float) -> bool:
         """Sleep without a heartbeat for as long as the store allows. Returns whether it has.
 
-        Only ``with lock(...)`` does this, because a task has to notice when its worker stops. One
+        Only a manual lock does this, because a task has to notice when its worker stops. One
         ordinary wait comes before each doze, so a line that moves costs no further round trip.
         """
         store = self._store
