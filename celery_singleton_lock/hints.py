@@ -2,6 +2,9 @@
 
 Methods that return a result are annotated with ``SingletonResult | Any``. Its attributes are then
 checked, and yet a user's override may return a plain ``AsyncResult``.
+
+Options are checked only in a class that derives directly from ``SingletonTask``, because Celery's
+decorators accept any keyword. The arguments of ``delay()`` are not checked.
 """
 
 from __future__ import annotations

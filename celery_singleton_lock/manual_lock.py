@@ -392,6 +392,7 @@ def lock(
 
     ``lock_limit`` is how many may hold the lock at once. With 1, you hold it exclusively, even if a
     task with the same lock has a higher limit. ``headers`` is short for :meth:`Lock.with_headers`.
+    For the lock of a task, prefer ``task.lock(...)``, which can check the names of the headers.
 
     Raises:
         ConfigurationError: A setting is invalid, or the first argument is not the app.
@@ -416,7 +417,7 @@ def lock(
 def _report_loss(lease: StoreLease) -> None:
     logger.warning(
         "The manual lock %s (fencing token %d) was lost before it was released. Another task or "
-        "process may hold it now",
+        "process may hold it now. Check the data that both have written",
         lease.key,
         lease.fencing_token,
         extra=_log_fields(lease.key),

@@ -1,4 +1,12 @@
-"""Prometheus metrics for locks. This is the only module that needs prometheus_client."""
+"""Prometheus metrics for locks. This is the only module that needs prometheus_client.
+
+- A workflow is one holder from its first task to its last step. If it loses its lock, it is left
+  out of ``hold_seconds``, and counts in ``lost_total`` once for each running step.
+- A pause is no held lock. Neither a pause nor an outage adds to ``wait_seconds``.
+- A call that joins a line does not ask Redis, so it is missing from ``rate_limited_total``.
+- The main process counts the release for a killed child, but may miss one of two that are killed
+  together. Nobody counts the end of a killed worker's locks.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from celery.result import EagerResult
 from celery.signals import task_postrun
 
 from .app.context import current_lease
-from .body.back_off import LONGEST_BACK_OFF, RetryAfter, back_off
+from .body.back_off import RetryAfter, back_off
 from .body.retry import keeping_for_retry, passing_headers_to_retry, retry_call
 from .body.run import Run
 from .body.start import start
@@ -385,7 +385,7 @@ class SingletonTask(CeleryTask):
         self,
         retry_after: RetryAfter,
         *,
-        max_wait: float | timedelta | str = LONGEST_BACK_OFF,
+        max_wait: float | timedelta | str = 3600.0,
         **options: Any,
     ) -> Any:
         """Pause this task's lock and retry the task when the pause is over, as after an HTTP 429.
@@ -404,7 +404,7 @@ class SingletonTask(CeleryTask):
                 but above 10⁹ it is a Unix time, and above 10¹² one in milliseconds. Of a repeated
                 header, as a list or as ``"30, 60"``, the longest wait counts. If the value is
                 ``None`` or cannot be parsed, ``default_retry_delay`` is used.
-            max_wait: The longest pause, whatever the header says. Default: an hour.
+            max_wait: The longest pause, so that a wrong header cannot stop the task for days.
             options: Passed on to :meth:`retry`, for example ``exc`` and ``max_retries``, but not
                 ``countdown`` or ``eta``.
         """

@@ -1,7 +1,8 @@
 """Reports a holder that takes too long. It keeps its lock, because its body may still be writing.
 
 The store does not know a run's time limit, so whoever finds the lock held goes by the limits of the
-tasks that can hold it.
+tasks that can hold it. That is too early for a holder with a longer limit from ``apply_async()`` or
+``--time-limit``. ``doctor`` asks the holder's worker, so it knows those too.
 """
 
 from __future__ import annotations

@@ -23,9 +23,6 @@ from .run import Run
 
 logger = get_logger(__name__)
 
-#: Seconds that a back-off takes at most, by default. A wrong header must not stop a task for days.
-LONGEST_BACK_OFF = 3600.0
-
 #: Larger numbers are Unix times in seconds. This one is a day in 2001.
 _UNIX_SECONDS = 1e9
 #: The same day in milliseconds.
@@ -53,7 +50,8 @@ def back_off(task: Any, retry_after: RetryAfter, max_wait: float | timedelta | s
     seconds = min(max(0.0, asked), longest)
     if asked > longest:
         logger.warning(
-            "Task %s[%s] was asked to back off for %g s, but is limited by its max_wait of %g s",
+            "Task %s[%s] was asked to back off for %g s, but is limited by its max_wait of %g s. "
+            "If that delay is correct, pass a higher max_wait to back_off()",
             *log_args,
             asked,
             longest,

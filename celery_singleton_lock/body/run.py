@@ -254,7 +254,7 @@ class Run:
                 abort.fire()
             logger.warning(
                 "Task %s[%s] lost its lease on %s (fencing token %d) before it finished, so "
-                "another task may have acquired the lock",
+                "another task may have acquired the lock. Check the data that both have written",
                 task.name,
                 task_id,
                 key,

@@ -3,6 +3,11 @@
 An error ends only the frame that waits. The coroutine or thread that it waits for would keep
 writing after the lock is released. So a loop that the body runs itself cancels its coroutines
 first. During any other such wait, the error is held back, and ``lease.check()`` raises it.
+
+Futures in the body's local variables are cancelled, or waited for if they have begun. Jobs of a
+``multiprocessing`` pool cannot be cancelled, so the run waits for all that the pool has. A body
+that goes from one wait straight to the next may need ``lease.check()``: if each wait ends with an
+error, if it has further threads to join, or if a profiler uses ``sys.setprofile()``.
 """
 
 from __future__ import annotations

@@ -65,8 +65,15 @@ def discard(
 
     ARGUMENTS select one lock of the task, as they do for "holder".
 
-    The discarded calls never run, and their state becomes REVOKED. Running tasks are not stopped,
-    and calls that no worker has fetched from their queue yet stay there.
+    The discarded calls never run, and their state becomes REVOKED. The rest of their chains is
+    revoked too, and their chords fail. Flower and task_revoked do not see those in a backlog.
+
+    Running tasks are not stopped, and calls that are still in their queue, or whose countdown is
+    not over, stay. Workers keep starting calls meanwhile, so pause the task first. A pause also
+    makes the workers read the rest of its queue.
+
+    If you interrupt the command, the remaining calls keep their positions, but the one that it was
+    working on may run although its state is REVOKED.
 
     Exits with 1 if calls are still waiting afterwards.
     """

@@ -90,6 +90,10 @@ _COLUMNS = (
 def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> None:
     """Check the settings, tasks, queues and lock store, and compare the workers with each other.
 
+    It reports all that a starting worker warns about, and also workers whose settings, options or
+    clocks differ, queues without a worker, and runs that take too long. A pool without time limits
+    and reserved calls that are overdue are only notes, because they need not be mistakes.
+
     Exits with 1 if it finds a problem.
     """
     app = ctx.obj.app

@@ -72,7 +72,9 @@ def limit(
 ) -> None:
     """Temporarily override lock_limit with N, or lock_rate with --rate, without a deploy.
 
-    The override also applies to calls that are already waiting.
+    The override also applies to calls that are already waiting, but stops no running task. It
+    survives a deploy, but is lost if Redis loses its data. A lock_limit of 1 cannot be overridden,
+    because the task's code may rely on running alone.
 
     \b
     Examples:
@@ -85,6 +87,8 @@ def limit(
 
     ARGUMENTS select one lock, as they do for "holder". A number at the end is always read as N, so
     pass a numeric argument by name (tenant=7) if you only set a rate.
+
+    Resetting a whole task leaves the overrides of its single locks in place.
 
     Exits with 1 if the override is refused, or if there is none to reset.
     """  # noqa: D301 - click wants that character

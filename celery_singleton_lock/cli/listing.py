@@ -120,6 +120,9 @@ def list_(
     override or recent starts that count against a rate limit. Each holder gets its own row, except
     that a lock with a rate limit gets only one. With --state reserved, each queued call that keeps
     its duplicates out gets a row too.
+
+    TTL is when the lock expires unless it is renewed. WAITING includes the calls in backlogs. STEPS
+    counts those that a workflow has published so far, and a step is queued until it starts.
     """
     app = ctx.obj.app
     del filters["queues"]  # no filter: the app knows these queues by now

@@ -53,6 +53,9 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
     skipped or has finished. The first few characters of the id are enough, and you can also paste
     a log message that contains it.
 
+    If the task waits for a rate limit, a pause or a minimum hold time, the answer estimates for how
+    long. That assumes that the workers have free processes, and that each call ahead runs once.
+
     If you pass the name of a task or a lock instead, the command shows who holds each of its locks
     and how many tasks are waiting.
 

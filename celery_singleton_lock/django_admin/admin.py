@@ -83,8 +83,9 @@ class LockAdmin(admin.ModelAdmin):
 
     Attributes:
         celery_app: The app. By default the current one, which ``shared_task`` uses too.
-        celery_app_name: What follows ``celery -A`` in the commands. By default it is guessed.
-        worker_timeout: Seconds that workers have to answer.
+        celery_app_name: What follows ``celery -A`` in the commands. Set it if they say
+            ``YOUR_APP``, which means that it could not be guessed.
+        worker_timeout: Seconds that workers have to answer. Raise it if healthy ones are "silent".
     """
 
     celery_app: Any = None

@@ -1,6 +1,9 @@
 """Finds out what the admin's pages show, with the code in :mod:`..inspection`.
 
 All texts here are plain text. The templates escape them.
+
+Without the broker, the pages show a warning and what the store knows, and judge holders by their
+renewals. Each visit to the list reads every lock that is in use, and not only those on its page.
 """
 
 from __future__ import annotations

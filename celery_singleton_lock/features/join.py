@@ -11,6 +11,10 @@ holder's task id in its message, and is requeued without a place in line. At eac
 4. Otherwise it waits in the queue until the lock has been free for :data:`JOIN_GRACE`. Then it
    takes the lock. If there is still no result, its body runs. If the holder was revoked or its
    process was lost, it does so at once.
+
+A run that joins holds no lock, so its hooks see a null lease, and its only signal is
+``lock_refused``. Eager runs, broadcasts and copies of a message in several queues share nothing.
+The task has to store results, but a single call may still have ``ignore_result``.
 """
 
 from __future__ import annotations

@@ -314,7 +314,11 @@ class Locks:
             raise ConfigurationError(describe_unreachable(self._app, left))
         staying = *left.silent_workers, *left.earlier_workers, *left.without_remote_control
         if workers := ", ".join(staying):
-            logger.warning("Could not discard the calls waiting on %s", workers)
+            logger.warning(
+                "Could not discard the calls waiting on %s. Try again with a longer timeout, or "
+                "upgrade those workers",
+                workers,
+            )
         return count
 
 

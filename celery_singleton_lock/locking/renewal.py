@@ -309,7 +309,9 @@ class LeaseRenewer:
     def _release_abandoned(self, renewal: _Renewal) -> None:
         """Release an abandoned lease. A failure is only logged."""
         logger.warning(
-            "The holder of %s ended without releasing it; releasing it now", renewal.lease.key
+            "The holder of %s ended without releasing it; releasing it now. Use the lock in a "
+            "with block",
+            renewal.lease.key,
         )
         try:
             cast(StoreLease, renewal.lease).release()  # a ChildLease is never abandoned

@@ -4,7 +4,8 @@ The run's old message is acknowledged as soon as the new one is published. So a 
 unless the message is in its queue, and some of kombu's transports do not see to that:
 
 - Pub/Sub publishes in the background, and drops the error. It finds a queue only if this process
-  has declared it, and the queue's subscription only takes messages with its routing key.
+  has declared it, and the queue's subscription only takes messages with its routing key. If two
+  queues have the same exchange and routing key, their runs have to wait in a slot.
 - Kafka drops the delivery report.
 - SQLAlchemy rolls back a failed commit, and older releases of kombu do not raise after that.
 - The filesystem may be written in another folder than the one that workers read. And a worker that

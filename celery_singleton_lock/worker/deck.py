@@ -5,6 +5,10 @@ process and the pool. If its turn does not come at once, it is parked again.
 
 Celery takes a run on deck for one that has started, and this module makes up for that. It cannot
 make up for an early acknowledgement, so only tasks with ``acks_late`` go on deck.
+
+For up to 0.2 s, Celery's signals, events and ``inspect active`` still show the run as started. If
+the worker stops or reconnects just then, a time limit of up to 10 s can be 10 s late, and a longer
+one 0.2 s early. A child that freezes on deck can get the lock, and blocks it like a frozen holder.
 """
 
 from __future__ import annotations

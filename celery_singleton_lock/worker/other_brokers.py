@@ -4,6 +4,10 @@ A worker gives up a message by rejecting it, or by closing its channel. kombu th
 to its queue, and on some transports that loses or doubles it. On Kafka, acknowledging any later
 message has committed it too. On Pub/Sub, kombu publishes a copy and leaves the original as well.
 Elsewhere it sends the message through its first exchange, to all queues that are bound there.
+
+None of this helps a worker that is killed. SQLAlchemy, MongoDB, Azure Storage Queues and the
+filesystem remove a message when it is received. Pub/Sub, Azure Service Bus and PGMQ deliver it
+again, but without saying so, and ``on_conflict`` may then skip it as a new call.
 """
 
 from __future__ import annotations

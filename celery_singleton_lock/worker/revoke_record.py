@@ -6,7 +6,9 @@ keeps a copy of that set. A run is checked against the copy, which costs no roun
 
 A revoke does not name its task, so those of plain tasks are recorded too. A worker without backlogs
 therefore writes to a second, much smaller set. It must not trim the first, on which other workers
-rely. Every worker reads both.
+rely. Every worker reads both. Plain tasks ignore them, unless they are steps of a workflow.
+
+A revoke that comes during an outage is recorded when the store is back, if the worker still runs.
 """
 
 from __future__ import annotations

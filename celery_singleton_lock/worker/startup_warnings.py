@@ -306,7 +306,7 @@ def _warnings_on_waiting(
     if limited:
         yield (
             f"{requeue_advice(limited)} they have a rate_limit. Without it they would start as "
-            "soon as the lock is free"
+            "soon as the lock is free, so use lock_rate instead"
         )
     if waiting and (most := app.conf.get("worker_eta_task_limit")):
         yield (

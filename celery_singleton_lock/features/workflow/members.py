@@ -227,7 +227,7 @@ class Member:
             self._is_lost = True
             logger.warning(
                 "Workflow %s[%s] lost its lock %s while a step was running, so another task may "
-                "have acquired the lock",
+                "have acquired the lock. Check the data that both have written",
                 *self._fields.values(),
                 extra=self._fields,
             )

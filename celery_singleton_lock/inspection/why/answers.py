@@ -41,6 +41,7 @@ DOUBTS = {
 NOT_FOUND = "Task not found"
 _NO_TRACE = "It may have finished without storing a result, or was never published to this broker"
 _WHOLE_ID = "To find a task that has finished, pass its full id"
+_HOW_TO_RUN_ALL = 'If every call has to run, set on_conflict="wait" without a lock_wait_timeout'
 #: The reason in the error of a step that was late, or whose workflow was interrupted.
 _OF_STEP = re.compile(r"((?:a newer call has interrupted )?its workflow .*)")
 
@@ -208,15 +209,16 @@ def ended(state: str, value: Any) -> Answer:
         why = (
             f" because its lock was held by {describe_holder(value.holder)}" if value.holder else ""
         )
+        advice = _HOW_TO_RUN_ALL
         if value.holder and value.holder.state == "rate_limited":
             why = f" because its rate limit was reached ({value.holder.worker})"
-        advice = ""
         if value.holder and value.holder.state == "succeeded":
             why = f" because an equal call had already {value.holder.how_held()}"
             advice = _how_to_run_again(value.holder)
         for policy in POLICIES.values():
             if because := policy.explain_ending(value):
                 why = f" because {because}"
+                advice = ""  # a newer call does its work
         if why.startswith(" because it was interrupted"):  # it has run, unlike a skipped task
             outcome = "The task"
             why = why.removeprefix(" because it")
@@ -248,7 +250,8 @@ def unfinished(state: str, value: Any, workers: list[str] | None, can_read_queue
     if worker and worker not in workers:
         head = f"The task has crashed: it started on {worker} (pid {pid}), and that worker is gone"
         doubt = "If the worker is only too busy to respond, try again with a longer --timeout"
-        return Answer("crashed", with_details(head, stored, elsewhere, doubt), more)
+        advice = "Otherwise, send the task again, unless it has acks_late"
+        return Answer("crashed", with_details(head, stored, elsewhere, doubt, advice), more)
     cause = "It has probably crashed. Celery also leaves that state if a task raises Ignore"
     if state == states.RETRY:
         started = "The task was retried"

@@ -2,7 +2,8 @@
 
 RabbitMQ closes the channel or the connection of a worker that exceeds one. Celery's own worker then
 ends, or connects again and does the same. This one learns the limit from the error, connects
-again, and stays below it for as long as it runs.
+again, and stays below it for as long as it runs. That does not help if Celery alone exceeds a
+limit, with too many queues or too high a prefetch count.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from ...state import StateKey
 
 logger = get_logger(__name__)
 
-#: RabbitMQ's default ``consumer_timeout``, in seconds.
+#: RabbitMQ's default ``consumer_timeout``, in seconds. Since 4.3, only quorum queues have one.
 DEFAULT = 1800.0
 #: The shortest one that a worker believes.
 SHORTEST = 1.0

@@ -5,6 +5,9 @@ unacknowledged messages, its quota. Messages that wait in Celery for their eta c
 those that are parked for their lock. Once the whole quota of a tag is here while a slot is free,
 the queue gets a new tag, which has a quota of its own. The old tag is cancelled, and its messages
 stay in the worker.
+
+On a queue with a single active consumer, that would hand the queue to another worker. So runs are
+not parked there, and poll instead.
 """
 
 from __future__ import annotations

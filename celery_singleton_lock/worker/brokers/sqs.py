@@ -9,6 +9,9 @@
   to wait is sent anew, in a group of its own.
 
 SQS has no backlogs: each would be a real queue, which few workers are allowed to create.
+
+After a warm shutdown, waiting runs return when the worker's last long poll has ended, by default
+after 13 s. With a ``maxReceiveCount`` of 1, the worker waits for that, and sends them anew.
 """
 
 from __future__ import annotations
@@ -195,7 +198,7 @@ class SQS(Broker):
         if queue is None or noted_fields(message):  # the worker has redelivered it itself
             return None
         count = (info["sqs_message"].get("Attributes") or {}).get("ApproximateReceiveCount")
-        if count is None:
+        if count is None:  # with kombu 5.4, and with 5.5 on gevent
             self._warn_once(
                 "SQS messages arrive without their receive count, so a redelivered task may be "
                 "skipped or end up in the dead-letter queue. Upgrade kombu"

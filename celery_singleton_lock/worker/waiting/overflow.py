@@ -7,6 +7,9 @@
 - If its runs are too large, even the only run of a line leaves, in one of these two ways.
 - Runs that wait only because this worker has no slot go back to their queue, for other workers.
 - A run that has been here for a third of the broker's timeout is renewed, or sent anew.
+
+Runs that poll for their lock get no backlog. A message of Celery's protocol 1 gets one only when
+the worker is full, because it has no room for our headers.
 """
 
 from __future__ import annotations

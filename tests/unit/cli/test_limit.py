@@ -200,6 +200,7 @@ def test_why_explains_a_call_that_a_rate_has_refused(app, says):
     assert (
         says("why late")[1]
         == "The task was skipped because its rate limit was reached (100 per 60 s)\n"
+        '  If every call has to run, set on_conflict="wait" without a lock_wait_timeout\n'
     )
 
 

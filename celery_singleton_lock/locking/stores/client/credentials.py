@@ -1,4 +1,8 @@
-"""Logs in with tokens from a user's ``credential_provider``, whose failures count as an outage."""
+"""Logs in with tokens from a user's ``credential_provider``, whose failures count as an outage.
+
+Each new connection asks the provider, and an open one never logs in again. Only the type of a
+provider's error is logged, because its text could contain a secret.
+"""
 
 from __future__ import annotations
 
