@@ -34,7 +34,7 @@ from . import (
 )
 from .contenders import BROKER, LOCKS
 from .effort import QUICK, Effort, log
-from .report import Section, markdown, write_into
+from .report import Section, for_page, markdown, write_into
 
 PACKAGES = (
     *("celery", "kombu", "redis", "hiredis"),
@@ -62,7 +62,7 @@ def main() -> None:
     for path in plots.draw(tables, RESULTS):
         log(f"wrote {path}")
     if arguments.page:
-        write_into(arguments.page, markdown(sections, heading))
+        write_into(arguments.page, for_page(sections, heading))
 
 
 def _arguments() -> argparse.Namespace:

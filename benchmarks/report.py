@@ -9,8 +9,19 @@ from typing import NamedTuple
 
 #: What stands on a page between these two lines is written by :func:`write_into`.
 BEGIN, END = "<!-- figures: begin -->", "<!-- figures: end -->"
+#: How the titles of the tables begin that the page has. Each run's own output has the others too.
+ON_PAGE = (
+    "One hot lock: orders of 5 ms",
+    "One hot lock: the same without results",
+    "CPU time of an empty task",
+    "What an operation costs Redis",
+    "Memory in Redis",
+    "Load on Redis from waiting processes",
+)
 #: What the package is called in the tables.
 OURS = "celery-singleton-lock"
+#: Is in the name of each figure and row that is about an earlier version.
+_EARLIER = "version 0."
 
 
 class Spread(NamedTuple):
@@ -98,11 +109,27 @@ def markdown(sections: Sequence[Section], heading: str) -> str:
     parts = [heading]
     if figures:
         parts += ["### Summary", _grid(("", "measured", "limit"), summary)]
-    for table in (table for section in sections for table in section.tables):
-        rows = [(name, *map(_cell, cells)) for name, cells in table.rows.items()]
-        parts += [f"### {table.title}", _grid(("", *table.columns), rows)]
-        parts += [f"Not measured: {name}. {reason}" for name, reason in table.absent.items()]
+    for section in sections:
+        parts += map(_table, section.tables)
     return "\n\n".join(parts) + "\n"
+
+
+def for_page(sections: Sequence[Section], heading: str) -> str:
+    """What users need of it: no goals, and no comparison with an earlier version."""
+    figures = [figure for section in sections for figure in section.figures]
+    summary = [(f.what, _cell(f.value)) for f in figures if _EARLIER not in f.what]
+    parts = [heading, "### Summary", _grid(("", "measured"), summary)]
+    for table in (table for section in sections for table in section.tables):
+        if table.title.startswith(ON_PAGE):
+            rows = {name: cells for name, cells in table.rows.items() if _EARLIER not in name}
+            parts.append(_table(table._replace(rows=rows)))
+    return "\n\n".join(parts) + "\n"
+
+
+def _table(table: Table) -> str:
+    rows = [(name, *map(_cell, cells)) for name, cells in table.rows.items()]
+    absent = [f"Not measured: {name}. {reason}" for name, reason in table.absent.items()]
+    return "\n\n".join([f"### {table.title}", _grid(("", *table.columns), rows), *absent])
 
 
 def write_into(page: Path, text: str) -> None:

@@ -56,12 +56,14 @@ redirects = {
     "operations/choose-a-redis": "redis.html",
     "operations/dashboard": "monitoring.html#grafana-dashboard-and-alerts",
     "operations/how-far-one-redis-goes": "cost.html",
-    "operations/log-lines": "../reference/log-lines.html",
+    "operations/log-lines": "monitoring.html#logs",
     "operations/metrics": "monitoring.html",
     "operations/redis-is-down": "runbook.html#redis-is-down",
     "operations/redis-settings": "redis.html",
     "operations/what-changes-in-a-worker": "../reference/differences-from-plain-celery.html",
     "reference/differences-from-a-plain-task": "differences-from-plain-celery.html",
+    "reference/log-lines": "../operations/monitoring.html#logs",
+    "reference/redis-keys": "../operations/redis.html#the-keys",
     "reference/versions": "../tutorial/install.html#supported-versions",
 }
 

@@ -67,7 +67,6 @@ MARKERS = [
     "lengthy: a unit test or a file of them that takes seconds, and so is in the second tier",
     "contract: is in tests/contract; each supported Redis and Valkey runs it",
     "by_version: its outcome depends on the Python, Celery or redis-py; each supported one runs it",
-    "promised(when, where): holds a cell of the table in docs/operations/redis.md",
 ]
 
 # No limits on time, which a busy machine would break. tox.ini says who uses which profile.

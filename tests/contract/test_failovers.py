@@ -118,7 +118,7 @@ def pause(uses, harm, keys=lock_users.KEYS):
 
 
 def report(name, uses, errors, pauses):
-    """For the long forms: what docs/operations/redis.md says."""
+    """For the long forms: how long failovers took, and how often two processes had one lock."""
     handed_over = sum(use.was_handed_over for use in uses)
     print(
         f"{name}: {len(pauses)} failovers, {len(uses)} leases, {handed_over} of them waited for, "
@@ -168,7 +168,6 @@ def fail_over(harm, folder, count, seed, options):
     return uses, errors
 
 
-@pytest.mark.promised("it is cut off, and clients still reach it", "Sentinel, Cluster")
 @pytest.mark.parametrize("harm", [kill, hang, cut_off])
 def test_no_lock_has_two_holders_during_failovers(harm, tmp_path, given):
     times = 4 if harm is kill and given.failovers > 1 else 1
@@ -190,7 +189,6 @@ def test_without_replica_confirmation_failovers_can_give_a_lock_two_holders(tmp_
     assert overlaps(uses)
 
 
-@pytest.mark.promised("a replica restarts", "Sentinel, Cluster")
 def test_a_replica_restart_causes_no_error_while_another_replica_confirms(tmp_path, given):
     with (
         SentinelFleet() as fleet,

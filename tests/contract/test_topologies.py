@@ -2,6 +2,16 @@
 
 What every store promises is in the other files, which play on these too. Here: what becomes of
 locks when a server dies, hangs, is cut off, or gives a slot away.
+
+======================================  ===============================  =======================
+if                                      with confirmation                with ``confirm=0``
+======================================  ===============================  =======================
+the primary dies                        locks stay held                  the newest may be lost
+it is cut off, and clients reach it     it grants no new locks           two may hold one lock
+it hangs, and wakes up again            locks stay held                  two may hold one lock
+a replica restarts                      no effect, if another responds   no effect
+all replicas are down                   no new locks until one is back   no effect
+======================================  ===============================  =======================
 """
 
 from __future__ import annotations
@@ -89,7 +99,6 @@ def take(store, key=KEY, token="a", claimant=ME, ttl=60.0):
     return store.acquire(LockRequest(key, token, ttl, claimant))
 
 
-@pytest.mark.promised("the primary dies", "Sentinel, Cluster")
 def test_a_lock_survives_a_sentinel_failover(sentinel, new_store):
     store = new_store(sentinel.url())
     store.check("singleton:{3}:1:check")
@@ -119,7 +128,6 @@ def test_clients_of_a_primary_that_is_cut_off_switch_to_the_new_one(new_store):
         assert store.server_of(KEY) != f"127.0.0.1:{cut_off.port}"
 
 
-@pytest.mark.promised("it hangs, and wakes up again", "Sentinel, Cluster")
 def test_a_primary_that_hangs_and_recovers_does_not_grant_a_held_lock(sentinel, new_store):
     # Given a client with connections to a primary that hangs
     store, other = new_store(sentinel.url()), new_store(sentinel.url())
@@ -141,7 +149,6 @@ def test_a_primary_that_hangs_and_recovers_does_not_grant_a_held_lock(sentinel, 
             continue
 
 
-@pytest.mark.promised("all replicas are down", "Sentinel, Cluster")
 def test_a_renewal_that_no_replica_confirms_does_not_extend_the_lease(sentinel, new_store):
     store = new_store(sentinel.url())
     lease = StoreLease(store, LockRequest(KEY, "a", 60.0, ME))
@@ -164,7 +171,6 @@ def test_a_renewal_that_no_replica_confirms_does_not_extend_the_lease(sentinel, 
     assert answered(lambda: store.renew_many([lease.claim])) == [True]
 
 
-@pytest.mark.promised("the primary dies", "with `confirm=0`")
 def test_an_unconfirmed_lock_may_be_free_after_a_failover(new_store):
     with SentinelFleet(late=0.3) as fleet:
         store = new_store(f"{fleet.url()}?confirm=0")
@@ -176,8 +182,6 @@ def test_an_unconfirmed_lock_may_be_free_after_a_failover(new_store):
         assert answered(lambda: take(store, token="b", claimant=YOU)).is_acquired
 
 
-@pytest.mark.promised("it is cut off, and clients still reach it", "with `confirm=0`")
-@pytest.mark.promised("it hangs, and wakes up again", "with `confirm=0`")
 @pytest.mark.parametrize("harm", [cut_off, hang])
 def test_without_confirmation_a_lock_can_have_two_holders(harm, new_store):
     with SentinelFleet(late=0.001) as fleet:
@@ -193,8 +197,6 @@ def test_without_confirmation_a_lock_can_have_two_holders(harm, new_store):
         assert mine.server_of(KEY) != yours.server_of(KEY)
 
 
-@pytest.mark.promised("a replica restarts", "with `confirm=0`")
-@pytest.mark.promised("all replicas are down", "with `confirm=0`")
 def test_without_confirmation_locks_work_with_no_replica(sentinel, new_store):
     store = new_store(f"{sentinel.url()}?confirm=0")
     for server in sentinel.servers[1:]:
@@ -292,7 +294,6 @@ def test_locks_of_a_cluster_live_on_all_its_primaries(cluster, new_store):
     )
 
 
-@pytest.mark.promised("the primary dies", "Sentinel, Cluster")
 def test_a_lock_survives_the_death_of_its_cluster_node(cluster, new_store):
     store = new_store(cluster.url())
     take(store)

@@ -1,4 +1,4 @@
-"""The guide to periodic tasks: each cell of its table, and its recipe for Sentry."""
+"""The recipes of the guide to periodic tasks under all that can happen, and the one for Sentry."""
 
 from __future__ import annotations
 
@@ -14,28 +14,52 @@ from celery_singleton_lock.app.locks import AppLocks
 from support.contract.stopped_stores import show_everywhere
 from support.jobs.periodic import (
     DOWNTIME,
-    GUIDE,
     INTERVAL,
     LONG_WINDOW,
     RECIPE,
     ROWS,
-    TABLE,
     recipe_in,
     verdict,
 )
 from support.jobs.real_site import RealSite
 from support.jobs.simulated_site import SimulatedSite
-from support.pages import ROOT, blocks
+from support.pages import ROOT
 from support.servers import missing
 from support.unit.alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
 from support.worker.local_nodes import WORKERS
 
 IN_TOTAL = {"lock_scope": "one_in_total"}
 COLUMNS = {
-    "A window of 1 s": RECIPE,
-    "A window of 45 s": LONG_WINDOW,
-    '`"one_in_total"`': IN_TOTAL,
-    "That and 1 s": RECIPE | IN_TOTAL,
+    "short window": RECIPE,
+    "long window": LONG_WINDOW,
+    "one in total": IN_TOTAL,
+    "both": RECIPE | IN_TOTAL,
+}
+#: Row → column → what goes wrong. In all other cells, at most one old tick catches up, and the
+#: first tick that is due once the lock is free does run. The guide's advice follows from this.
+FAULTS = {
+    "You also send the task yourself": {"long window": "skips ticks"},
+    "A run fails, and is retried later": {"one in total": "skips ticks", "both": "skips ticks"},
+    "Two beats run": {
+        "short window": "runs too often",
+        "one in total": "runs too often",
+        "both": "runs too often",
+    },
+    "The workers are down, and the task keeps failing": {
+        "short window": "runs old ticks",
+        "long window": "runs old ticks",
+    },
+    "Beat's clock is several intervals behind": {
+        "short window": "skips ticks",
+        "long window": "skips ticks",
+        "both": "skips ticks",
+    },
+    "Beat's clock is several intervals ahead, and the workers are down": {
+        "short window": "runs old ticks",
+        "long window": "runs old ticks",
+    },
+    "The locks' Redis is down": {"one in total": "runs old ticks"},
+    "The queue is purged": {"one in total": "skips ticks", "both": "skips ticks"},
 }
 SCHEDULERS = {
     "celery": "celery.beat:PersistentScheduler",
@@ -60,8 +84,8 @@ def test_the_readme_has_the_recipe_of_the_guide():
     assert recipe_in(ROOT / "README.md") == (RECIPE, INTERVAL)
 
 
-def test_the_guide_leaves_out_no_row():
-    assert list(TABLE) == list(ROWS)
+def expected(row, column):
+    return FAULTS.get(row, {}).get(column, "right")
 
 
 @pytest.mark.parametrize("column", COLUMNS)
@@ -73,7 +97,7 @@ def test_each_cell_by_a_stopped_clock(new_site, row, column):
 
         happen(site, **variant)
 
-        assert verdict(site) == TABLE[row][column], variant
+        assert verdict(site) == expected(row, column), variant
         assert site.longest_queue in (None, DOWNTIME if "window" in column else 1)
 
 
@@ -104,19 +128,19 @@ def test_the_recipe_with_a_real_scheduler(request, tmp_path_factory, row, packag
         missing("This needs pip install --group schedulers")
     happen, variant, *_ = ROWS[row]
     nodes = request.node.stash.setdefault(WORKERS, [])
-    column = "A window of 45 s" if row == "Two beats run" else "A window of 1 s"
+    column = "long window" if row == "Two beats run" else "short window"
     new_folder = partial(tmp_path_factory.mktemp, "site")
     with ExitStack() as stack:
         site = RealSite(SCHEDULERS[package], COLUMNS[column], stack, new_folder, nodes)
 
         happen(site, **variant)
 
-        assert verdict(site) == TABLE[row][column]
+        assert verdict(site) == expected(row, column)
 
 
 def test_sentry_gets_ok_for_a_skipped_tick_until_the_run_is_past_its_time_limit(new_site, request):
     handler = {}
-    exec(next(block.text for block in blocks(GUIDE) if "sentry_sdk" in block.text), handler)
+    exec((ROOT / "examples" / "monitoring" / "sentry_check_ins.py").read_text("utf-8"), handler)
     request.addfinalizer(partial(lock_refused.disconnect, handler["end_check_in"]))
     check_in = handler["capture_checkin"] = Mock()
     site = new_site(RECIPE)

@@ -1,16 +1,15 @@
-"""Programs that count locks: those of the page on metrics, and one that forks."""
+"""Programs that count locks: those of the manual and its examples, and one that forks."""
 
 from __future__ import annotations
 
 import os
-import re
 import socket
 import subprocess
 import sys
 
 from support.pages import ROOT, blocks
 
-PAGE = (ROOT / "docs" / "operations" / "monitoring.md").read_text("utf-8")
+PAGE = ROOT / "docs" / "operations" / "monitoring.md"
 
 #: One run has its lock; another one finds it held as a manual lock.
 TWO_RUNS = """
@@ -33,10 +32,8 @@ with report.lock():
 """
 
 
-def block_of(section):
-    """The Python of a section of the page."""
-    text = PAGE.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
-    return re.search("```python\n(.*?)```", text, re.DOTALL)[1]
+def example(name):
+    return (ROOT / "examples" / "monitoring" / name).read_text("utf-8")
 
 
 def run(script, **environment):
@@ -63,7 +60,7 @@ for metric in reader.get_metrics_data().resource_metrics[0].scope_metrics[0].met
         count = point.value if hasattr(point, "value") else point.count
         print(metric.name, dict(point.attributes), count)
 """
-    printed = run(reader + block_of("OpenTelemetry") + TWO_RUNS + report)
+    printed = run(reader + example("to_opentelemetry.py") + TWO_RUNS + report)
 
     assert sorted(printed.splitlines()) == [
         "celery.singleton.acquired {'task': 'shop.report'} 2",
@@ -77,7 +74,7 @@ def test_statsd_gets_the_documented_metrics():
         server.bind(("127.0.0.1", 0))
         server.settimeout(0)
         host, port = server.getsockname()
-        run(block_of("statsd") + TWO_RUNS, STATSD_HOST=host, STATSD_PORT=str(port))
+        run(example("to_statsd.py") + TWO_RUNS, STATSD_HOST=host, STATSD_PORT=str(port))
         packets = [server.recv(1024).decode() for _ in range(5)]
 
     assert [packet.partition(":")[0] for packet in packets] == [
@@ -120,7 +117,7 @@ assert os.waitpid(child, 0)[1] == 0
 def test_the_documented_prometheus_example_counts_locks():
     printed = run(
         next(block.text for block in blocks(ROOT / "docs/tutorial/first-lock.md") if block.name)
-        + block_of("Prometheus")
+        + next(blocks(PAGE)).text
         + "app.conf.update(task_always_eager=True, singleton_store_url='memory://')\n"
         + "report.delay('May')\n"
         + "from prometheus_client import generate_latest; print(generate_latest().decode())"

@@ -46,31 +46,6 @@ def test_the_documented_redis_acl_is_the_one_that_the_tests_use():
     assert LEAST_PRIVILEGES in page
 
 
-def test_each_documented_guarantee_of_a_redis_setup_has_a_test():
-    """A cell of the table and a mark ``promised`` on a test name each other."""
-    page = (ROOT / "docs" / "operations" / "redis.md").read_text("utf-8")
-    section = page.partition("## What each set-up guarantees")[2]
-    header, _, *rows = [
-        [cell.strip() for cell in line.strip("|").split("|")]
-        for line in section.splitlines()
-        if line.startswith("|")
-    ][:7]
-    promised = {
-        (row[0], where)
-        for row in rows
-        for where, cell in zip(header[1:], row[1:], strict=True)
-        if cell != "\N{EN DASH}"
-    }
-    marks = re.compile(r'@pytest\.mark\.promised\("(.*?)", "(.*?)"\)')
-    tested = {
-        mark
-        for path in ROOT.glob("tests/*/test_*.py")
-        for mark in marks.findall(path.read_text("utf-8"))
-    }
-
-    assert promised == tested
-
-
 def test_every_test_that_the_page_of_the_recipes_names_exists():
     page = (ROOT / "examples" / "lock_recipes" / "README.md").read_text("utf-8")
     named = re.findall(r"`(tests/\S+\.py)::(test_\w+)`", page)

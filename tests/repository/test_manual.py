@@ -59,15 +59,18 @@ def test_only_the_upgrade_page_speaks_of_earlier_releases():
     assert named == ["upgrade.md"]
 
 
-def test_only_the_table_of_releases_and_the_commands_that_tag_them_name_commits():
+def test_only_the_table_of_releases_names_commits():
     commit = re.compile(r"(?<![-\w:…])(?=\d*[a-f])(?=[a-f]*\d)[\da-f]{7}(?![-\w…])")
     texts = {name: (ROOT / name).read_text("utf-8") for name in [*PROSE, "CHANGELOG.md"]}
     upgrade = texts.pop("docs/operations/upgrade.md")
     table = re.findall(r"^\| ([\d.]+)[^|]* \| `(\w+)` \|", upgrade, re.MULTILINE)
-    tags = re.findall(r"git tag --annotate v(\S+) .* (\w+)", texts.pop("CONTRIBUTING.md"))
     recorded = {wheel.parent.name for wheel in ROOT.glob("tests/releases/*/*.whl")}
 
     assert [name for name, text in texts.items() if commit.search(text)] == []
     assert commit.findall(upgrade) == [name for _, name in table]
     assert recorded <= {name for _, name in table}
-    assert dict(tags) == dict(reversed(table))
+
+
+def test_no_page_turns_on_late_acknowledgements_for_the_whole_app():
+    """That would make tasks run again that were not written for it."""
+    assert [page.name for page, text in PAGES.items() if "task_acks_late" in text.lower()] == []

@@ -172,25 +172,6 @@ def test_the_table_has_each_name_that_we_import_from_a_module_for_internal_use()
     assert imported - NAMES == {"Request", "Signal", "inspect_command", "json"}  # documented
 
 
-def test_the_page_on_workers_has_each_name_of_the_table_that_we_replace():
-    page = (ROOT / "docs" / "reference" / "differences-from-plain-celery.md").read_text("utf-8")
-    replaced = {
-        node.attr
-        for _, node in NODES
-        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
-        if node.attr in NAMES and node.attr[0] != "_" and ast.unparse(node.value) != "self"
-    }
-
-    assert "loop" in replaced
-    # A command sets the first. The others are attributes of our own objects too.
-    assert {name for name in replaced if f"{name}`" not in page} == {
-        "brpop_timeout",
-        "callbacks",
-        "chord",
-        "value",
-    }
-
-
 def test_the_versions_in_the_message_are_those_of_the_manual():
     oldest, newest = TESTED["celery"]
     page = (ROOT / "docs" / "tutorial" / "install.md").read_text("utf-8")

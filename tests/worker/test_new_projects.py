@@ -1,9 +1,11 @@
-"""The page "Test your tasks" in a new Django project. In a plain one: test_pages.py."""
+"""The tests in ``examples/testing``, as they are and in a new Django project."""
 
 from __future__ import annotations
 
+import ast
 import os
 import re
+import shutil
 import subprocess
 import sys
 
@@ -13,11 +15,12 @@ from support.pages import ROOT, blocks
 from support.waiting import DEADLINE
 from support.worker.tiers import SLOW, row
 
-PAGE = ROOT / "docs" / "how-to" / "test-your-tasks.md"
-TESTS = {block.name: block.text for block in blocks(PAGE) if "test" in (block.name or "")}
-TASKS = "import time\nfrom celery_singleton_lock import SingletonTask\nfrom .celery import app\n"
-TASKS += "".join(block.text for block in blocks(PAGE) if block.name == "shop.py")
-DJANGO = {block.name: block.text for block in blocks(PAGE.with_name("django.md"))}
+EXAMPLES = ROOT / "examples" / "testing"
+TESTS = {file.name: file.read_text("utf-8") for file in EXAMPLES.glob("*test*.py")}
+SHOP = (EXAMPLES / "shop.py").read_text("utf-8")
+TASKS = re.sub(r"app = Celery\(.*", "from .celery import app", SHOP)
+SET_UP = ROOT / "tests" / "worker" / "pages" / "django.before.md"
+DJANGO = {block.name: block.text for block in blocks(SET_UP)}
 
 
 def run(folder, *command):
@@ -45,6 +48,33 @@ def project(tmp_path):
     with (tmp_path / "shop" / "settings.py").open("a") as settings:
         settings.write('INSTALLED_APPS += ["shop", "celery_singleton_lock"]')
     return tmp_path
+
+
+def decorators_in(text):
+    functions = (node for node in ast.parse(text).body if isinstance(node, ast.FunctionDef))
+    return {node.name: [*map(ast.unparse, node.decorator_list)] for node in functions}
+
+
+def test_the_examples_have_the_tasks_of_the_guides():
+    in_guides = {}
+    for guide in (ROOT / "docs" / "how-to").glob("*.md"):
+        for block in blocks(guide):
+            if block.name == "shop.py" and block.is_addition:
+                in_guides |= decorators_in(block.text)
+    own = {"place_order", "count_stock", "send_digest", "pack"}
+
+    copied = {name: found for name, found in decorators_in(SHOP).items() if name not in own}
+
+    assert copied == {name: in_guides[name] for name in copied}
+
+
+def test_the_examples_pass(tmp_path):
+    shutil.copytree(EXAMPLES, tmp_path, dirs_exist_ok=True)
+
+    output, _ = run(tmp_path, "-m", "pytest", "-p", "no:celery")
+
+    assert "21 passed" in output, output
+    assert run(tmp_path / "with_pytest_celery", "docker_tests.py") == ("", 0)  # only imports it
 
 
 @pytest.mark.nightly(part="slow")

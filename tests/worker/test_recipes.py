@@ -118,7 +118,8 @@ def test_runs_that_need_two_locks_neither_overlap_nor_deadlock(caller):
 
 
 def test_exactly_five_runs_of_each_burst_wait_and_the_others_fail(caller):
-    caller.saves("special-cases.md", folder=HOW_TO.with_name("reference"))
+    example = (ROOT / "examples" / "bounded_line.py").read_text("utf-8")
+    caller.does(Block("python", example, 0, "shop.py", False))
     caller.starts_workers()
     caller.runs(*["too_many_in_a_burst()"] * 3)
 

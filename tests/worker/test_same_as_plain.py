@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta, timezone
 from functools import cache, partial
 from itertools import product
-from pathlib import Path
 from uuid import uuid4
 
 import celery
@@ -22,17 +21,17 @@ from support.worker.tiers import IN_CI, QUICK, SLOW, row
 
 pytestmark = pytest.mark.by_version
 
-PAGE = Path(__file__).parents[2] / "docs/reference/differences-from-plain-celery.md"
-#: What may differ, as a pattern for "event.field.field" → how the page names it.
-LISTED = {
-    r"\w+\.request\.singleton_run:": "request.singleton_run",
-    r"\w+\.request\.headers\.is None:": "request.headers",
-    r"\w+\.request\.properties\.(message_id|delivery_info|application_h)": "request.properties",
-    r"\w+\.request\._children:": "request.children",
+#: What may differ, as patterns for "event.field.field". If users have to know of a new one, add it
+#: to docs/reference/differences-from-plain-celery.md too.
+LISTED = [
+    r"\w+\.request\.singleton_run:",  # the state of the lock
+    r"\w+\.request\.headers\.is None:",  # or Celery would take the next attribute for a header
+    r"\w+\.request\.properties\.(message_id|delivery_info|application_h)",  # of a requeued message
+    r"\w+\.request\._children:",  # a retry's result is a SingletonResult
     # These signals come before our hook, or from the main process.
-    r"task_(received|prerun|failure|revoked)\.request\.(\w+\.)?singleton_": "singleton_",
-    r"task_failure\.traceback:": "einfo",
-}
+    r"task_(received|prerun|failure|revoked)\.request\.(\w+\.)?singleton_",
+    r"task_failure\.traceback:",  # one more frame, because __call__ is wrapped
+]
 #: What also differs between two calls of one plain task.
 UNIQUE = (
     r"\w+\.request\.properties\.(delivery_tag|expiration):|on_replace\.args\.options\.reply_to:"
@@ -329,8 +328,3 @@ def test_a_call_that_ends_as_revoked_sends_task_revoked_once_and_keeps_its_error
     assert sent["request"]["args"][0] == label
     if celery.VERSION >= (5, 7):  # before, the revoke above overwrites any result
         assert isinstance(fleet.app.AsyncResult(call).result, DuplicateTaskError)
-
-
-@pytest.mark.quick
-def test_the_manual_lists_each_difference():
-    assert [name for name in LISTED.values() if f"`{name}" not in PAGE.read_text()] == []

@@ -15,7 +15,6 @@ from support.worker.tiers import SLOW
 OUTAGE_WARNING = "Until it recovers, tasks are requeued"
 
 
-@pytest.mark.promised("the primary dies", "one server")
 @pytest.mark.parametrize("task", [run, pytest.param(run_late, marks=SLOW)])
 def test_a_run_waits_in_its_queue_until_the_store_is_back(
     start_worker, private_server, history, label, task
@@ -34,7 +33,6 @@ def test_a_run_waits_in_its_queue_until_the_store_is_back(
     assert worker.logs().count("is available again") == 1
 
 
-@pytest.mark.promised("it hangs, and wakes up again", "one server")
 def test_a_store_that_takes_commands_and_does_not_answer_loses_no_run(
     start_worker, private_server, history, label, held_locks
 ):

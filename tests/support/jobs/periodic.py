@@ -1,4 +1,4 @@
-"""The table of the guide to periodic tasks: its recipe, what happens in each row, and the verdict.
+"""What can happen to a periodic task, one row for each thing, and the verdict on the runs.
 
 A row acts on a site, which is a ``SimulatedSite`` or a ``RealSite``. All times are in intervals.
 """
@@ -16,8 +16,9 @@ GUIDE = ROOT / "docs" / "how-to" / "periodic-tasks.md"
 
 
 def recipe_in(page):
-    """The options of the last task in a page's first block, and the seconds of its schedule."""
-    *_, task, setting = ast.parse(next(blocks(page)).text).body
+    """The options of the last task before a page's schedule, and the seconds of that schedule."""
+    (text,) = (block.text for block in blocks(page) if "beat_schedule" in block.text)
+    *_, task, setting = ast.parse(text).body
     keywords = [
         word for word in task.decorator_list[0].keywords if word.arg not in ("base", "name")
     ]
@@ -25,17 +26,9 @@ def recipe_in(page):
     return {word.arg: ast.literal_eval(word.value) for word in keywords}, entry["schedule"]
 
 
-def _table():
-    lines = [line for line in GUIDE.read_text("utf-8").splitlines() if line.startswith("| ")]
-    (_, *columns), *rows = (line.strip("| ").split(" | ") for line in lines)
-    return {name: dict(zip(columns, cells, strict=True)) for name, *cells in rows}
-
-
 RECIPE, INTERVAL = recipe_in(GUIDE)
 #: What the guide recommends for several beats.
 LONG_WINDOW = RECIPE | {"lock_duplicate_window": 0.75 * INTERVAL}
-#: Row → column → verdict.
-TABLE = _table()
 #: Celery's default, for an interval of a minute.
 RETRY_DELAY = 3
 #: How long the workers or the store are down.

@@ -1,7 +1,8 @@
 """Record a commit as a release: ``python tests/support/releases/record.py COMMIT``.
 
-This builds the commit's wheel in ``tests/releases/COMMIT``, copies its pages there, and runs the
-wheel to write down what it leaves for other releases. The tests find the new folder by themselves.
+This builds the commit's wheel in ``tests/releases/COMMIT``, copies its pages and examples there,
+and runs the wheel to write down what it leaves for other releases. The tests find the new folder by
+themselves.
 
 It needs git, hatchling, and what the tests need, including a Redis server.
 """
@@ -48,6 +49,7 @@ def record(revision: str) -> Release:
         try:
             shutil.copytree(wheel.parent, folder)
             _copy_pages(source, folder / "pages")
+            _copy_examples(source / "examples", folder / "examples")
             _write_records(release, released.unpack(release, scratch / "unpacked"))
         except BaseException:
             shutil.rmtree(folder, ignore_errors=True)  # or the tests would take it for a release
@@ -87,6 +89,14 @@ def _copy_pages(source: Path, folder: Path) -> None:
         for page in (source / "docs").glob(pattern):
             if page.name == ABOUT_TESTS or defines_tasks(page):
                 shutil.copy(page, folder)
+
+
+def _copy_examples(source: Path, folder: Path) -> None:
+    """The programs that the guides link to, and that people paste."""
+    folder.mkdir()
+    shutil.copytree(source / "testing", folder / "testing")
+    for file in (source / "bounded_line.py", *source.glob("monitoring/*.py")):
+        shutil.copy(file, folder)
 
 
 def _write_records(release: Release, package: Path) -> None:

@@ -160,7 +160,10 @@ class Reader:
         elif command := _COMMAND.fullmatch(text):
             self._start("celery", *shlex.split(command[1]))
         elif text.startswith("pip install "):
-            for word in text.split()[2:]:
+            install, _, others = text.partition("\n")
+            if others:
+                self._sh(others, name)
+            for word in install.split()[2:]:
                 if word == ".":  # in a clone
                     assert (ROOT / "pyproject.toml").exists()
                     continue
