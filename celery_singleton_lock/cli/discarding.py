@@ -70,7 +70,8 @@ def discard(
 
     Running tasks are not stopped, and calls that are still in their queue, or whose countdown is
     not over, stay. Workers keep starting calls meanwhile, so pause the task first. A pause also
-    makes the workers read the rest of its queue.
+    makes the workers read the rest of its queue. A call that starts waiting while the command runs
+    may be discarded too.
 
     If you interrupt the command, the remaining calls keep their positions, but the one that it was
     working on may run although its state is REVOKED.

@@ -45,9 +45,9 @@ def pause(
     future calls.
 
     Tasks that are already running are not stopped. New calls wait until the pause ends, whatever
-    their on_conflict says, but duplicates of a waiting call are still dropped. The time does not
-    count towards lock_wait_timeout. A workflow that has begun runs on, except for the steps that
-    need the paused lock themselves.
+    their on_conflict says, but a task that drops duplicates still does. The time does not count
+    towards lock_wait_timeout. A workflow that has begun runs on, except for the steps that need the
+    paused lock themselves.
 
     A pause survives a deploy. A new one replaces the previous one, even if it is shorter. Tasks
     that share a lock_name are paused together, and a manual lock only while it is in use.
