@@ -594,6 +594,21 @@ def _of_idempotency_keys(shop: Shop) -> dict[str, Any]:
     return found
 
 
+def _of_late_calls(shop: Shop) -> dict[str, Any]:
+    """The reservation of a newer call, after one that had lost its own has taken its place."""
+    older = shop.call("the older", "once", "anvil", **ELSEWHERE)
+    (message,) = (sent for sent in shop.sent if sent["headers"].get("id") == older.id)
+    shop.locks.flushdb()  # as if its reservation had expired
+    shop.call("the newer", "once", "anvil", **ELSEWHERE)
+    GATE.set()
+    with shop.app.connection_for_write() as connection:
+        connection.default_channel._put("celery", message)
+    older.get(timeout=DEADLINE)
+    shop.await_lock("once", is_held=False)
+    GATE.clear()
+    return {key: sorted(shop.locks.hkeys(key)) for key in shop.locks.keys("*:displaced:*")}
+
+
 def _of_setups(shop: Shop) -> dict[str, Any]:
     """The fields in which a worker tells ``doctor`` what it has. Their values are the machine's."""
     setup = shop.ask(probe=shop.tasks["buy"].lock("anvil").key)["setup"]
@@ -633,6 +648,8 @@ if imported().has_call_entries:
     SCENES["repeats"] = _of_repeats
 if imported().has_idempotency_keys:
     SCENES["idempotency keys"] = _of_idempotency_keys
+if imported().runs_late_calls:
+    SCENES["late calls"] = _of_late_calls
 if imported().reports_setup:
     SCENES["setups"] = _of_setups
 SCENES["chords"] = _of_chords  # the last one, because it leaves runs behind

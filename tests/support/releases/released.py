@@ -70,6 +70,8 @@ class Release(NamedTuple):
     #: Whether a single call can have a reservation and a record of its successes.
     has_call_entries = _since("0.4.0")
     has_idempotency_keys = _since("0.5.0")
+    #: Whether a call whose reservation has expired takes that of a newer one.
+    runs_late_calls = _since("0.5.0")
 
     @property
     def messages(self) -> str:
