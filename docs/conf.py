@@ -107,3 +107,4 @@ def setup(app: Any) -> None:
     app.connect("source-read", make_sidebar)
     app.connect("source-read", index_status_codes)
     app.add_lexer("redis", TextLexer)  # what one types into redis-cli
+    app.add_lexer("requirements", TextLexer)
