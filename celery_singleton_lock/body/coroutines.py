@@ -1,8 +1,8 @@
 """Cancel the asyncio tasks of one run, and no others, on a loop that other runs may share.
 
 They include the background tasks of a client that the run has connected. If an ``asyncio.Runner``
-has tasks of earlier calls, they cannot be told from the run's own, so the error is held back. So it
-is for a uvloop loop from before a ``gc.freeze()``, which the garbage collector no longer lists.
+has tasks of earlier calls, they look like the run's own, so the error is held back. The same goes
+for a uvloop loop from before a ``gc.freeze()``, which the garbage collector no longer lists.
 """
 
 from __future__ import annotations
