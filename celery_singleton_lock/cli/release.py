@@ -60,7 +60,8 @@ def release(
     them at a time.
 
     To let a call run again, pass the task id of the equal call that keeps it out: one whose message
-    was lost, or one that has succeeded within the lock_duplicate_window.
+    was lost, or one that has succeeded within the lock_duplicate_window. If it has succeeded
+    several times, pass the id of its last run.
 
     Without --force, the command refuses if the holder is still running, because a second instance
     could then run at the same time. It also refuses if the holder is an active workflow, because
