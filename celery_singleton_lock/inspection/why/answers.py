@@ -209,7 +209,8 @@ def ended(state: str, value: Any) -> Answer:
         why = (
             f" because its lock was held by {describe_holder(value.holder)}" if value.holder else ""
         )
-        advice = _HOW_TO_RUN_ALL
+        # A failure can also come from a lock in the task's code, where on_conflict does not help.
+        advice = _HOW_TO_RUN_ALL if state == states.REVOKED else ""
         if value.holder and value.holder.state == "rate_limited":
             why = f" because its rate limit was reached ({value.holder.worker})"
         if value.holder and value.holder.state == "succeeded":

@@ -8,7 +8,7 @@ from uuid import uuid4
 import pytest
 from celery import states
 
-from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock, locks
+from celery_singleton_lock import DuplicateTaskError, LockHeldError, SingletonTask, lock, locks
 from celery_singleton_lock.inspection import liveness
 from celery_singleton_lock.inspection.descriptions import MOST_NAMED
 from celery_singleton_lock.locking.stores.base import (
@@ -172,6 +172,27 @@ def test_why_knows_from_the_result_backend_that_a_task_has_started(
     assert text in " ".join(said.split())
     assert "never published" not in said
     assert json.loads(singleton_says("why", task_id, "--json")[1])["state"] == state
+
+
+@pytest.mark.parametrize(
+    ("error", "stored", "is_advised"),
+    [
+        pytest.param(DuplicateTaskError, states.REVOKED, True, id="skipped"),
+        pytest.param(LockHeldError, states.FAILURE, False, id="manual lock in its code"),
+        pytest.param(DuplicateTaskError, states.FAILURE, False, id="refused delay in its code"),
+    ],
+)
+def test_why_advises_waiting_only_for_a_skipped_task(
+    singleton_says, take, store, app, error, stored, is_advised
+):
+    task_id = str(uuid4())
+    holder = store.holder(take("holder"))
+    app.backend.store_result(task_id, error("the lock is held", holder), stored)
+
+    said = singleton_says("why", task_id)[1]
+
+    assert "held by task holder" in said
+    assert ('set on_conflict="wait"' in said) is is_advised
 
 
 def test_the_lock_of_a_running_task_is_released_only_by_force(singleton_says, take, store, app):
