@@ -36,6 +36,7 @@ from .callers.results import (
 )
 from .errors import ConfigurationError, Holder, LockHeldError
 from .hints import CeleryTask, PolicyName, ScopeName
+from .internals import binding_mutex
 from .locking.lease import Lease
 from .manual_lock import Lock
 from .messages.headers import next_headers
@@ -44,7 +45,7 @@ from .options.policies import Conflict
 from .publishing.calls import arguments_as_sent, check_arguments, check_options, make_call
 from .publishing.in_tests import TIMETABLE
 from .publishing.reservations import needs_no_key, publish, with_message_id
-from .task_setup import NotABase, set_up_consumer, set_up_task
+from .task_setup import NotABase, ensure_bound, set_up_consumer, set_up_task
 
 __all__ = ["SingletonTask"]
 
@@ -425,15 +426,19 @@ class SingletonTask(CeleryTask):
     #: the error, and each use of the task raises it again. Celery registers a task before it binds
     #: it, so a program that catches the error could still call the task.
     _singleton_checked: ClassVar[LockOptions | ConfigurationError | None] = None
+    #: The class itself, once it is bound. A mere flag would be inherited by classes that are not.
+    _singleton_bound_class: ClassVar[type | None] = None
     #: Weak references to the runs of this task that are in progress in this process.
     _singleton_runs: ClassVar[set[Any]] = set()
 
     @classmethod
     def bind(cls, app: Any) -> Any:
         """Check the lock options. Celery calls this when it binds the task to ``app``."""
-        super().bind(app)
-        # Not in on_bound(): a subclass that forgot super() there would run without a lock.
-        set_up_task(cls, app)
+        with binding_mutex(app):
+            super().bind(app)
+            # Not in on_bound(): a subclass that forgot super() there would run without a lock.
+            set_up_task(cls, app)
+            cls._singleton_bound_class = cls
         return app
 
     def start_strategy(self, app: Any, consumer: Any, **kwargs: Any) -> Any:
@@ -456,6 +461,8 @@ class SingletonTask(CeleryTask):
     @property
     def _singleton_declared_options(self) -> LockOptions | None:
         """The options of this task, even if locks are switched off; ``None`` if it never locks."""
+        if self._singleton_bound_class is not type(self):
+            ensure_bound(self)
         options = self._singleton_checked
         if isinstance(options, ConfigurationError):
             raise ConfigurationError(str(options))

@@ -16,7 +16,7 @@ from .body.started import defer_started
 from .callers.results import combine_results
 from .errors import ConfigurationError, LockHeldError
 from .escaping import get_logger
-from .internals import is_asked_by_decorator, is_made_by_decorator, is_of_package
+from .internals import binding_mutex, is_asked_by_decorator, is_made_by_decorator, is_of_package
 from .messages.delivery import note_consumer
 from .messages.headers import read_reserved_keys
 from .options.lookalikes import warn_of_missing_bases
@@ -88,6 +88,19 @@ def set_up_task(cls: Any, app: Any) -> None:
     cls.throws = (*(error for error in throws if error is not LockHeldError), LockHeldError)
     app.steps["worker"].update(_WORKER_STEPS)
     app.steps["consumer"].update(_CONSUMER_STEPS)
+
+
+def ensure_bound(task: Any) -> None:
+    """Wait for the thread that is binding the task, or bind it if no thread has begun to.
+
+    Celery binds a decorated task at its first use, but registers it just before. A second thread
+    can get it from there without its options, and would send a duplicate or run it without a lock.
+    """
+    app = task.app
+    with binding_mutex(app):
+        has_begun = vars(type(task)).get("__bound__")  # Celery sets that first
+        if not has_begun:
+            task.bind(app)
 
 
 def set_up_consumer(task: Any, app: Any, consumer: Any, make_strategy: Callable[[], Any]) -> Any:
