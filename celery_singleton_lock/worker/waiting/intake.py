@@ -3,7 +3,8 @@
 As a rule it does, by raising its prefetch count, or parked runs would keep other tasks from coming.
 But while runs wait for a slot here, the worker needs no more. If it read on, it would take all that
 an added worker could run. So runs that are parked then count against the prefetch count, like any
-prefetched message, until the worker has a slot to spare.
+prefetched message, until the worker has a slot to spare. The same goes while its parked runs take
+too much memory and the broker accepts none of them back, as in a memory alarm.
 
 The lines of such a worker stay short, although a million calls of their locks may block the queue.
 So it also notices which locks come again and again. Their calls go to backlogs, where any worker
