@@ -15,6 +15,8 @@ from support.waiting import DEADLINE
 @contextmanager
 def embedded_worker(app: Celery, concurrency: int) -> Iterator[TestWorkController]:
     """Celery would otherwise keep its app as the default, and log past pytest to the terminal."""
+    # Or Celery 5.4 warns, which is an error here, and start_worker() would wait for ever.
+    app.conf.broker_connection_retry_on_startup = True
     how = {"pool": "threads", "concurrency": concurrency, "shutdown_timeout": DEADLINE}
     with (
         patch.object(app.log, "setup"),
