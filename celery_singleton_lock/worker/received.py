@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from celery.signals import task_internal_error
 from celery.worker import state
 
 from .base_request import BaseRequest
@@ -51,6 +52,19 @@ def show_running_to_celery() -> None:
             state.requests[request.id] = request
             if request not in state.active_requests:  # its thread has ended it just now
                 state.requests.pop(request.id, None)
+
+
+@task_internal_error.connect
+def _free_slot(task_id: Any, request: Any, **_: Any) -> None:
+    """Stop counting a run, of any task, whose end Celery may never report.
+
+    If ``on_failure`` raises or the failure cannot be stored, a pool without child processes drops
+    the error, and the run stays reserved for ever. We count the reserved runs as slots in use, so
+    after a few such errors, runs that wait would keep this worker from reading its queues.
+    """
+    ending = state.requests.get(task_id)
+    if ending is not None and ending.request_dict is request:  # not a later delivery of its message
+        state.reserved_requests.discard(ending)
 
 
 def received(task_id: Any) -> BaseRequest | None:

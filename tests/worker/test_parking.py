@@ -8,6 +8,7 @@ from support.apps.worker_app import hold_in_line, open_gate, run, run_in_line
 from support.asking import ask, command
 from support.tasks import line_tasks
 from support.waiting import DEADLINE, wait_until
+from support.worker.long_lines import runs_other_tasks
 from support.worker.tiers import IN_CI, QUICK, SLOW, for_each
 
 
@@ -39,6 +40,22 @@ def test_a_waiting_run_occupies_no_slot(worker, line_up, label, new_label):
     assert not any(result.ready() for result in results)
     open_gate(label)
     assert [result.get(timeout=DEADLINE) for result in results] == [label] * 9
+
+
+@pytest.mark.by_version
+@for_each("pool", threads=IN_CI, gevent=SLOW, eventlet=SLOW, prefork=SLOW)
+def test_a_task_whose_end_celery_has_missed_occupies_no_slot(new_fleet, label, pool):
+    """Celery misses it if ``on_failure`` raises, or if it cannot store the task's failure."""
+    fleet = new_fleet(include=["support.tasks.line_tasks"], worker_prefetch_multiplier=1)
+    fleet.start(pool=pool, concurrency=2)
+    for task_id in fleet.publish(line_tasks.fails_in_its_hook, count=3):
+        assert fleet.final_state(task_id) == "FAILURE"
+
+    with line_tasks.late.lock(label):
+        waiting = fleet.publish(line_tasks.late, label, count=4)
+        runs_other_tasks(fleet)
+
+    assert [fleet.final_state(task_id) for task_id in waiting] == ["SUCCESS"] * 4
 
 
 @QUICK

@@ -159,3 +159,13 @@ def reject(self, label, tenant=0):
 def parked(state):
     """How many runs this worker has parked."""
     return {"count": len(parking.get_parking(state.consumer).parked())}
+
+
+def _raise_again(task, error, *_):
+    raise error
+
+
+@app.task(shared=False, on_failure=_raise_again)
+def fails_in_its_hook():
+    """Takes no lock. Its error leaves Celery's tracer."""
+    raise ValueError
