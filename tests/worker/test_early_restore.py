@@ -128,10 +128,8 @@ def test_a_stopping_worker_requeues_waiting_calls_and_keeps_running_ones(
     wait_until(lambda: listed(client) == renewed, "no other entry is left")
     # Celery 5.4 drops acknowledgements during a shutdown, also of the run's earlier delivery.
     may_drop_ack = pool == "gevent" and celery.VERSION < (5, 5)
-    # On threads, an acknowledgement that misses the loop's last round is sent when the pool ends.
-    may_lack_ack = may_drop_ack or pool == "threads"
     unacked = [json.loads(entry)[0]["headers"]["id"] for entry in client.hvals("unacked")]
-    assert unacked == [running.id] or (may_lack_ack and set(unacked) == {running.id})
+    assert unacked == [running.id] or (may_drop_ack and set(unacked) == {running.id})
     open_gate(label)
     assert running.get(timeout=DEADLINE) == 1
     worker.container.wait_for_exit()
