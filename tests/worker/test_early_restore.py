@@ -22,7 +22,7 @@ from support.apps.worker_app import (
 )
 from support.asking import command
 from support.lapsing import LIST, let_entries_lapse
-from support.tasks.rerun_tasks import debounced, update
+from support.tasks.rerun_tasks import debounced, update, update_lingering
 from support.waiting import DEADLINE, wait_until
 from support.worker.tiers import IN_CI, SLOW, for_each
 
@@ -43,6 +43,11 @@ def listed(client):
     """The task ids of the messages that have an entry; ``None`` for one that is acknowledged."""
     messages = (client.hget("unacked", tag) for tag in client.zrange(LIST, 0, -1))
     return {message and json.loads(message)[0]["headers"]["id"] for message in messages}
+
+
+def unacknowledged(client):
+    """The task id of each delivery that is not acknowledged yet."""
+    return [json.loads(entry)[0]["headers"]["id"] for entry in client.hvals("unacked")]
 
 
 @for_each("pool", prefork=IN_CI, threads=SLOW)
@@ -120,6 +125,8 @@ def test_a_stopping_worker_requeues_waiting_calls_and_keeps_running_ones(
 
     # When its worker is told to stop just after its start
     history.wait_for_starts(label)
+    if pool != "gevent":  # the other slot may still have the earlier delivery: see the next test
+        wait_until(lambda: unacknowledged(client).count(running.id) == 1, "that one has ended")
     worker.kill("SIGTERM")
 
     # Then the delayed call is in the queue while the body goes on, and no entry is left to lapse
@@ -128,7 +135,7 @@ def test_a_stopping_worker_requeues_waiting_calls_and_keeps_running_ones(
     wait_until(lambda: listed(client) == renewed, "no other entry is left")
     # Celery 5.4 drops acknowledgements during a shutdown, also of the run's earlier delivery.
     may_drop_ack = pool == "gevent" and celery.VERSION < (5, 5)
-    unacked = [json.loads(entry)[0]["headers"]["id"] for entry in client.hvals("unacked")]
+    unacked = unacknowledged(client)
     assert unacked == [running.id] or (may_drop_ack and set(unacked) == {running.id})
     open_gate(label)
     assert running.get(timeout=DEADLINE) == 1
@@ -138,6 +145,32 @@ def test_a_stopping_worker_requeues_waiting_calls_and_keeps_running_ones(
         queued = [task_id for task_id in queued if task_id != running.id]
     assert queued == [delayed.id]
     assert not listed(client)
+
+
+@SLOW
+@pytest.mark.by_version
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_requeued_delivery_that_ends_during_a_shutdown_does_not_come_again(
+    start_worker, kill_settings, sender, client, history, label, pool
+):
+    # Given a run that has waited, and whose earlier delivery still has the other slot
+    worker = start_worker(pool=pool, **kill_settings)
+    with run_in_line.lock(label):
+        running = sender.send_task(update_lingering.name, (label, 1))
+        worker.wait_for_log(f"[{running.id}] was requeued")
+    history.wait_for_starts(label)
+
+    # When both end after the worker's loop, which is what sends acknowledgements
+    worker.kill("SIGTERM")
+    worker.wait_for_log("Warm shutdown")
+    assert unacknowledged(client) == [running.id, running.id]
+    open_gate(label)
+    worker.container.wait_for_exit()
+
+    # Then neither of them is left for another worker
+    assert running.get(timeout=DEADLINE) == 1
+    assert unacknowledged(client) == []
+    assert client.llen(kill_settings["task_default_queue"]) == 0
 
 
 @SLOW

@@ -5,6 +5,9 @@ from __future__ import annotations
 import os
 import time
 
+from celery import states
+from celery.signals import task_postrun
+
 from support.apps.worker_app import _client, _recorded, _wait_at_gate, by_label
 from support.tasks.history import KEPT_FOR
 
@@ -30,6 +33,14 @@ def _update(self, label, number):
 
 update = by_label(name="rerun_tasks.update", **newest)(_update)
 update_too = by_label(name="rerun_tasks.update_too", **newest)(_update)
+update_lingering = by_label(name="rerun_tasks.update_lingering", **newest)(_update)
+
+
+@task_postrun.connect
+def _linger(sender, args, state, **_):
+    """A requeued delivery of ``update_lingering`` keeps its slot until its gate is open."""
+    if sender.name == update_lingering.name and state == states.IGNORED:
+        _wait_at_gate(args[0])
 
 
 @by_label(name="rerun_tasks.update_with_retry", **newest)
