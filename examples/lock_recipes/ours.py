@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from contextlib import suppress
 from functools import cache
 
@@ -16,6 +17,9 @@ from .shop import Shop
 
 # The package logs a warning for each failure, which the table already shows.
 logging.getLogger("celery_singleton_lock").setLevel(logging.CRITICAL)
+
+#: Seconds between two attempts while Redis hangs. After the first, they fail at once.
+RETRY_PAUSE = 0.1
 
 
 class Ours(Recipe):
@@ -36,14 +40,17 @@ class Ours(Recipe):
         return self.acquire_within(0)
 
     def acquire_within(self, seconds: float) -> bool:
-        asked = lock(_app(self._port), self.name)
-        try:
-            lease = asked.acquire(seconds)
-        except StoreError:  # Redis did not answer, so nobody knows who has the lock: ask again
-            return self.acquire_within(seconds)
+        lease = self._ask_until_answered(seconds)
         if lease:
             self._lease = lease
         return lease is not None
+
+    def _ask_until_answered(self, seconds: float) -> Lease | None:
+        while True:
+            try:
+                return lock(_app(self._port), self.name).acquire(seconds)
+            except StoreError:  # Redis did not answer, so nobody knows who has the lock: ask again
+                time.sleep(RETRY_PAUSE)
 
     def release(self) -> None:
         self._lease.release()
