@@ -110,8 +110,8 @@ def probing():
             pass
 
     hangs = Unprobed(MemoryStore(), "", SharedMemory())
-    hangs.wait_in_thread(KEY)
-    return lambda: (partial(hangs.wait_in_thread, KEY), hangs)
+    hangs._wait_in_thread(KEY)
+    return lambda: (partial(hangs._wait_in_thread, KEY), hangs)
 
 
 def handing_back():
