@@ -196,7 +196,11 @@ def running_in_background():
 
 
 def aborting():
+    target = Target(None)
+
     def prepare():
+        nonlocal target
+        target.disarm()  # if that was interrupted, the thread of the last one is still trying
         target = Target(None)
         return lambda: (target.fire(), target.disarm()), target
 

@@ -56,6 +56,7 @@ class Interrupter:
                 operation, about = prepare()
                 is_through = self._count_places(operation, {place, place + later}) < place
                 yield about
+        assert place > 1, "the operation was never interrupted"
 
     def _count_places(self, operation: Callable[[], object], places: Set[int]) -> int:
         self._count, self._places = 0, places
@@ -102,6 +103,10 @@ def _codes() -> Iterator[CodeType]:
             for constant in code.co_consts:
                 yield from within(constant)
 
-    for value in gc.get_objects():
+    gc.collect()
+    gc.unfreeze()  # garbage_collection.py has frozen the package, and frozen objects are not listed
+    values = gc.get_objects()
+    gc.freeze()
+    for value in values:
         if type(value) is FunctionType and str(value.__module__).startswith(PACKAGE):
             yield from within(value.__code__)
