@@ -53,7 +53,6 @@ class Scene:
 
     def __init__(self, app, ending, pool, worker, log, broker, label, history, watch):
         self.worker, self._log = worker, log
-        self.result = None
         self._task = getattr(ending_tasks, ending.outcome(pool).task or ending.task)
         self.is_late = self._task.acks_late
         self.pool, self.ending = pool, ending
@@ -64,7 +63,7 @@ class Scene:
     def send(self):
         """Publish the run."""
         with self._app.connection(self._broker.url()) as connection:
-            self.result = self._task.apply_async(
+            self._task.apply_async(
                 (self._label, self.ending.how),
                 queue=self.worker.worker_queue,
                 task_id=self._task_id,
@@ -122,6 +121,15 @@ class Scene:
 
     def revoke_and_wait(self):
         self.control("revoke", task_id=self._task_id)
+
+    def terminate(self, signal_name):
+        """Revoke the run with this signal, on its own worker only.
+
+        The shared workers of other tests would store REVOKED too. Celery checks for a success and
+        writes in two steps, so the slowest of them could overwrite the result of a surviving body.
+        """
+        host = self.worker.hostname()
+        self._app.control.terminate(self._task_id, destination=[host], signal=signal_name)
 
     def redeliver(self):
         """As kombu does it for a message whose visibility timeout is over."""

@@ -65,11 +65,12 @@ def test_release_suggests_a_way_to_stop_a_run_that_works_on_its_pool(
         wait_until(lambda: hold.holder(label) is None, "the lock is free")
     else:
         assert f"kill -9 {worker.container.process.pid}\n" in said
-        app.control.terminate(result.id)
+        # Only to this worker, because another one's late REVOKED could overwrite the success.
+        app.control.terminate(result.id, destination=[worker.hostname()])
         time.sleep(LIMIT)
         open_gate(label)
         history.wait_for_ends(label)
-        # Ask the backend: terminate has stored REVOKED, which the result would remember for good.
+        # Ask the backend: terminate may have stored REVOKED, which the result would remember.
         wait_until(
             lambda: app.backend.get_state(result.id) == "SUCCESS", "the run has survived terminate"
         )

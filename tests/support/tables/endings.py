@@ -168,7 +168,7 @@ def revoke_with(name: str) -> Callable[[Any], None]:
     def revoke(scene: Any) -> None:
         scene.control("ping")  # a revoke is lost if the worker does not listen yet
         scene.start()
-        scene.result.revoke(terminate=True, signal=name)
+        scene.terminate(name)
 
     return revoke
 
@@ -176,7 +176,7 @@ def revoke_with(name: str) -> Callable[[Any], None]:
 def revoke_in_vain(scene: Any) -> None:
     """The body survives it, and goes on for as long as it likes."""
     revoke_with("SIGTERM")(scene)
-    scene.wait_for_log("Terminating")
+    scene.wait_for_log("The end is ignored")
     scene.wait_for_state("REVOKED")
     scene.open_gate()
 
