@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.pools import pool_name, pool_named
 from support.apps.worker_app import hold, hold_beyond_ttl, open_gate
+from support.asking import ask
 from support.waiting import DEADLINE, wait_until
 from support.worker.tiers import SLOW
 
@@ -67,6 +68,8 @@ def test_release_suggests_a_way_to_stop_a_run_that_works_on_its_pool(
         assert f"kill -9 {worker.container.process.pid}\n" in said
         # Only to this worker, because another one's late REVOKED could overwrite the success.
         app.control.terminate(result.id, destination=[worker.hostname()])
+        if pool != "solo":
+            ask(app, worker.hostname(), "ping")  # its own write comes before this answer
         time.sleep(LIMIT)
         open_gate(label)
         history.wait_for_ends(label)

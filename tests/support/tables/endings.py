@@ -177,6 +177,9 @@ def revoke_in_vain(scene: Any) -> None:
     """The body survives it, and goes on for as long as it likes."""
     revoke_with("SIGTERM")(scene)
     scene.wait_for_log("The end is ignored")
+    # Celery 5.6 stores REVOKED twice, and the second write could overwrite the body's success.
+    # A worker handles one command at a time, so its answer comes after both.
+    scene.control("ping")
     scene.wait_for_state("REVOKED")
     scene.open_gate()
 
