@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import weakref
@@ -83,6 +84,12 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
 settings.load_profile("default")
+
+# kombu logs this when a process first publishes to memory://. A test that counts warnings would
+# get one more whenever it happens to run first.
+logging.getLogger("kombu.connection").addFilter(
+    lambda record: not record.getMessage().startswith("No hostname was supplied")
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
