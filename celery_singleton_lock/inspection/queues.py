@@ -18,7 +18,7 @@ from ..messages.broker import redis_client
 from ..worker.backlog.redis import Redis
 from ..worker.brokers.access import known_queues
 from ..worker.brokers.base import BYTES_AT_ONCE
-from ..worker.brokers.redis_restore import RETURNS_AFTER, waiting_set_key
+from ..worker.brokers.redis_list import RETURNS_AFTER, waiting_set_key
 from ..worker.remote_command import may_use_broker
 from .remote import connected
 
@@ -174,7 +174,7 @@ def _unacked(
             yield message._replace(backlog_of=place[0], ahead=place[1])
             continue
         # A singleton's message that waited in a dead worker does not wait for the visibility
-        # timeout: see worker/brokers/redis_restore.py.
+        # timeout: see worker/brokers/redis_list.py.
         parked: Any = client.zscore(waiting_set_key(channel), tag)
         since: Any = client.zscore(index, tag) or 0.0
         due = parked + RETURNS_AFTER if parked else since + channel.visibility_timeout

@@ -14,7 +14,7 @@ from typing import Any
 from ..app.locks import AppLocks
 from ..escaping import get_logger, task_id_str
 from ..forks import without_forks
-from ..internals import pool_result, request_context
+from ..internals import is_sent_to_child, pool_result, request_context
 from ..locking.keys import lock_of_call
 from ..locking.stores.base import Claim, Claimant, Mark, Place
 from ..locking.stores.terms import PLAIN
@@ -89,6 +89,17 @@ class BaseRequest(ReportingRequest):
                 "Could not compare the arguments of task %s: %s", self.id, type(error).__name__
             )
             return ""
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether the run is in a slot, or will get one even if the worker loses its connection."""
+        if not self.is_in_pool or self.has_left_pool:
+            return False
+        if self.time_start is not None or is_sent_to_child(self):
+            return True
+        # Only the prefork pool drops the runs that wait in it, and only if it has a flush().
+        is_dropped = AppLocks.of(self.app).runs_in_children and self._its_consumer.pool.flush
+        return not is_dropped
 
     @property
     def has_reported(self) -> bool:

@@ -32,7 +32,7 @@ from ..options.lock_options import is_enabled
 from ..signals import lock_released
 from .base_request import BaseRequest, options_of
 from .databases import reopen_dropped_connections
-from .received import running
+from .received import running, under_way
 
 logger = get_logger(__name__)
 
@@ -76,7 +76,7 @@ class DeadChildrenStep(bootsteps.StartStopStep):
 
 
 def _flush_all_but_running(flush: Callable[[], None]) -> None:
-    with kept_in_pool(running()):  # gives the pool back those that it forgets
+    with kept_in_pool(under_way()):  # gives the pool back those that it forgets
         flush()
 
 

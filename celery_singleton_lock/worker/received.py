@@ -16,9 +16,9 @@ from .base_request import BaseRequest
 #: Task id → the last request with that id, for as long as Celery refers to it.
 #: Not a WeakValueDictionary, whose Python code would run twice for each message.
 _received: dict[str, weakref.ref[BaseRequest]] = {}
-#: The requests that have started. Celery's own set forgets one that has survived ``terminate``, and
-#: cannot be read while the threads of a pool change it.
-_started: set[weakref.ref[BaseRequest]] = set()
+#: The requests that have gone to the pool. Celery's own sets forget one that has survived
+#: ``terminate`` or a lost connection, and cannot be read while the threads of a pool change them.
+_in_pool: set[weakref.ref[BaseRequest]] = set()
 
 
 def note_received(request: BaseRequest) -> None:
@@ -28,16 +28,20 @@ def note_received(request: BaseRequest) -> None:
         _received[request.id] = weakref.ref(request, partial(_received.pop, request.id))
 
 
-def note_started(request: BaseRequest) -> None:
-    """Remember that a request has got a slot, for as long as it lives."""
-    _started.add(weakref.ref(request, _started.discard))
+def note_in_pool(request: BaseRequest) -> None:
+    """Remember that a request has gone to the pool, for as long as it lives."""
+    _in_pool.add(weakref.ref(request, _in_pool.discard))
+
+
+def under_way() -> list[BaseRequest]:
+    """The requests that are in a slot, or that will get one even if the connection is lost."""
+    requests = (reference() for reference in _in_pool.copy())
+    return [request for request in requests if request and request.is_under_way]
 
 
 def running() -> list[BaseRequest]:
     """The requests that are in a slot now, the newest first."""
-    requests = (reference() for reference in _started.copy())
-    started = (request for request in requests if request and request.time_start is not None)
-    in_slots = [request for request in started if not request.has_left_pool]
+    in_slots = [request for request in under_way() if request.time_start is not None]
     return sorted(in_slots, key=lambda request: request.time_start, reverse=True)
 
 

@@ -26,6 +26,7 @@ from celery_singleton_lock.locking.stores.client import connections, endpoint
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from redis_server import RedisServer
 from support.contract.box_office import box_office  # noqa: F401
+from support.contract.restoring_workers import client, new_worker, without_thread  # noqa: F401
 from support.contract.stopped_stores import new_stopped_store  # noqa: F401
 from support.contract.stopped_time import StoppedTime
 from support.fake_clock import FakeClock

@@ -1,506 +1,648 @@
-"""The list of waiting messages in a real Redis broker, and how workers keep and read it."""
+"""Which messages a worker returns to their queues in a real Redis broker, and how."""
 
 from __future__ import annotations
 
-import threading
-import time
+import json
 from contextlib import suppress
+from itertools import count
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
-from kombu import Connection, Consumer, Queue
-from redis.exceptions import NoPermissionError
+from kombu import Connection, Exchange, Queue
+from redis.connection import AbstractConnection
+from redis.exceptions import ConnectionError as RedisConnectionError
+from redis.exceptions import ResponseError
 
-from celery_singleton_lock.worker.brokers import redis_restore as early_restore
-from celery_singleton_lock.worker.brokers.redis_restore import EarlyRestore
-from support.lapsing import let_entries_lapse
-from support.waiting import DEADLINE, wait_until
+from celery_singleton_lock.worker.brokers import redis_restore
+from celery_singleton_lock.worker.brokers.base import BYTES_AT_ONCE
+from celery_singleton_lock.worker.brokers.redis_restore import (
+    EarlyRestoreStep,
+    allow_restore,
+    get_early_restore,
+)
+from support.contract.restoring_workers import QUEUE, listed
+from support.lapsing import LIST, let_entries_lapse
+from support.waiting import DEADLINE
 
-QUEUE = "celery"
+pytestmark = pytest.mark.usefixtures("without_thread")
 
-
-def request_of(message, info):
-    return SimpleNamespace(
-        message=message, delivery_info=info, acknowledged=False, is_in_pool=False
-    )
-
-
-@pytest.fixture
-def new_worker(private_server, monkeypatch):
-    """What Celery's consumer has of one connection, and the messages that it has fetched."""
-    monkeypatch.setattr(early_restore, "POLL_INTERVAL", 0.01)
-    workers = []
-
-    def new_worker(prefix=""):
-        connection = Connection(
-            private_server.url(), transport_options={"global_keyprefix": prefix}
-        )
-        fetched, soon = [], []
-
-        def receive(message):
-            info = message.delivery_info
-            fetched.append(request_of(message, info))
-            worker.early.note_received(fetched[-1])
-
-        consumer = Consumer(connection, Queue(QUEUE), on_message=receive)
-        consumer.consume()
-        worker = SimpleNamespace(
-            connection=connection,
-            task_consumer=consumer,
-            call_soon=lambda call, *args: soon.append((call, args)),
-            timer=SimpleNamespace(call_after=lambda _, call, args: soon.append((call, args))),
-            fetched=fetched,
-        )
-
-        def loop():
-            """One turn of its main loop."""
-            while soon:
-                call, args = soon.pop()
-                call(*args)
-
-        worker.loop = loop
-        worker.early = EarlyRestore(worker)
-        workers.append(worker)
-        return worker
-
-    yield new_worker
-    for opened in workers:
-        opened.early.close()
-        opened.connection.close()
+#: Its bindings are in Redis, so a restore has to ask for them.
+ROUTED = Queue(QUEUE, Exchange("shop", "topic"), "orders")
 
 
-@pytest.fixture
-def deliver():
-    """Publishes so many messages, and has a worker fetch them."""
-
-    def deliver(worker, count):
-        with worker.connection.Producer() as producer:
-            for number in range(count):
-                producer.publish({"number": number}, routing_key=QUEUE)
-        fetch(worker, count)
-
-    return deliver
+def left_in(client, prefix=""):
+    """How many messages are queued, are unacknowledged, and have an entry."""
+    unacked = client.hlen(prefix + "unacked")
+    assert client.zcard(prefix + "unacked_index") == unacked
+    return client.llen(prefix + QUEUE), unacked, client.zcard(prefix + LIST)
 
 
-def fetch(worker, count):
-    while len(worker.fetched) < count:
-        worker.connection.drain_events(timeout=DEADLINE)
+def fail_to_record(worker, client, number):
+    """Have a worker fetch a message, which Redis then refuses to record."""
+    worker.publish(number)
+    client.execute_command("ACL", "SETUSER", "default", "-hset")
+    with pytest.raises(ResponseError):
+        worker.fetch(1)
+    client.execute_command("ACL", "SETUSER", "default", "+hset")
 
 
-def noted(client, prefix=""):
-    """Delivery tag → since when nobody has said that its worker lives."""
-    return dict(client.zrange(f"{prefix}unacked_index:held-back", 0, -1, withscores=True))
+# --- Why a worker restores messages. Each function gets the worker that has fetched them, and
+# returns the one that restores them, and how it does that.
 
 
+def its_worker_died(worker, client, new_worker):
+    worker.die()
+    let_entries_lapse(client, prefix=worker.task_consumer.channel.global_keyprefix)
+    other = new_worker(worker.queue, **worker.connection.transport_options)
+    return other, other.sweep
+
+
+def its_worker_stops(worker, client, new_worker):
+    return worker, lambda: worker.early.requeue(has_pool_stopped=True)
+
+
+def the_connection_was_lost(worker, client, new_worker):
+    worker.lose_connection()
+    worker.early.disconnect()  # Celery stops its steps after each failure to start them
+    worker.reconnect()
+    worker.task_consumer.add_queue(worker.queue)
+    worker.task_consumer.declare()
+    return worker, worker.loop
+
+
+REASONS = its_worker_died, its_worker_stops, the_connection_was_lost
+
+
+@pytest.mark.parametrize("queue", [None, ROUTED], ids=["direct", "topic"])
 @pytest.mark.parametrize("prefix", ["", "shop:"])
-def test_the_messages_of_a_dead_worker_are_requeued_by_another_worker(
-    private_server, new_worker, deliver, monkeypatch, prefix
+@pytest.mark.parametrize("reason", REASONS)
+def test_each_message_returns_once_with_its_priority_and_in_order_ahead_of_its_queue(
+    client, new_worker, reason, prefix, queue
 ):
-    dead, other = new_worker(prefix), new_worker(prefix)
-    assert EarlyRestore.is_needed(dead)
-    deliver(dead, 250)
-    with private_server.client() as client:
-        wait_until(lambda: len(noted(client, prefix)) == 250, "all are noted")
+    worker = new_worker(queue, global_keyprefix=prefix)
+    for number in range(250):
+        worker.publish(number, priority=9 if number % 10 == 0 else 0)
+        worker.fetch(1)
+    worker.look()
+    worker.publish("queued")
+    _, restore = reason(worker, client, new_worker)
 
-        dead.early.close()
-        monkeypatch.setattr(early_restore, "RETURNS_AFTER", 0.1)
+    restore()
 
-        queue = prefix + QUEUE
-        wait_until(lambda: other.loop() or client.llen(queue) == 250, "all have come back")
-        assert noted(client, prefix) == {}
+    assert left_in(client, prefix) == (226, 0, 0)
+    heir = new_worker(queue, global_keyprefix=prefix)
+    heir.fetch_all()
+    urgent = [number for number in range(250) if number % 10]
+    assert heir.numbers() == [*urgent, "queued", *range(0, 250, 10)]
+    for request in heir.fetched:
+        is_restored = request.message.payload["number"] != "queued"
+        assert request.delivery_info.get("redelivered", False) == is_restored
+        assert request.message.headers.get("redelivered", False) == is_restored
+    worker.connection.close()
+    assert left_in(client, prefix)[:2] == (0, 251), "kombu has restored them again"
 
 
-def test_the_entry_of_a_message_is_renewed_until_the_worker_forgets_it(
-    private_server, new_worker, deliver
+# --- the round trips of a restore ---
+
+
+class Killed(BaseException):
+    """Ends a worker wherever it is."""
+
+
+@pytest.fixture
+def wire(client, monkeypatch):
+    """Calls ``wire.on_trip(send)`` in the place of each request that a worker sends."""
+    wire = SimpleNamespace(on_trip=None)
+    send_packed = AbstractConnection.send_packed_command
+
+    def intercept(connection, *args, **kwargs):
+        def send(until_done=False):
+            send_packed(connection, *args, **kwargs)
+            if until_done:
+                assert connection.can_read(DEADLINE)
+
+        on_trip, wire.on_trip = wire.on_trip, None  # what it sends itself is not counted
+        try:
+            on_trip(send) if on_trip else send_packed(connection, *args, **kwargs)
+        except (Killed, RedisConnectionError):
+            connection.disconnect()
+            raise
+        finally:
+            wire.on_trip = on_trip
+
+    monkeypatch.setattr(AbstractConnection, "send_packed_command", intercept)
+    return wire
+
+
+def killed_before(send, client):
+    raise Killed
+
+
+def killed_after(send, client):
+    send(until_done=True)
+    raise Killed
+
+
+def cut_off_before(send, client):
+    raise RedisConnectionError
+
+
+def cut_off_after(send, client):
+    send(until_done=True)
+    raise RedisConnectionError
+
+
+def redis_is_full(send, client):
+    client.config_set("maxmemory", 1)
+    send()
+
+
+def one_was_not_recorded(worker, client, new_worker):
+    fail_to_record(worker, client, 5)
+    return the_connection_was_lost(worker, client, new_worker)
+
+
+@pytest.mark.parametrize(
+    "mishap", [killed_before, killed_after, cut_off_before, cut_off_after, redis_is_full]
+)
+@pytest.mark.parametrize("reason", [*REASONS, one_was_not_recorded])
+def test_a_mishap_at_any_round_trip_of_a_restore_loses_doubles_and_strands_no_message(
+    client, new_worker, wire, monkeypatch, reason, mishap
 ):
+    monkeypatch.setattr(redis_restore, "RESTORED_AT_ONCE", 2)
+    for at_trip in count():
+        client.flushall()
+        client.script_flush()
+        worker, heir = new_worker(ROUTED), new_worker(ROUTED)
+        worker.deliver(5)
+        worker.look()
+        restorer, restore = reason(worker, client, new_worker)
+        trips = count()
+        queued_then = []
+
+        def on_trip(send, trips=trips, at_trip=at_trip, queued_then=queued_then):
+            if next(trips) != at_trip:
+                return send()
+            queued_then.append(client.llen(QUEUE))
+            return mishap(send, client)
+
+        wire.on_trip = on_trip
+        with suppress(Killed, RedisConnectionError):  # the list's thread would log the second
+            restore()
+        wire.on_trip = None
+        client.config_set("maxmemory", 0)
+        if not queued_then:
+            break
+        if mishap is redis_is_full:
+            assert [client.llen(QUEUE)] == queued_then
+        expected = set(range(6 if reason is one_was_not_recorded else 5))
+        heir.fetch_all()  # at once, so that a second restore would take a message from it
+
+        if mishap in (killed_before, killed_after):
+            restorer.die()
+            if not heir.fetched and client.hlen("unacked") == 5:
+                expected.discard(5)  # it had just fetched that one, and had no time to record it
+            let_entries_lapse(client)
+            heir.sweep()
+        else:
+            restore()
+            restorer.connection.close()
+
+        heir.fetch_all()
+        assert sorted(heir.numbers()) == sorted(expected), f"at round trip {at_trip}"
+        heir.look()
+        assert left_in(client) == (0, len(expected), len(expected))
+        heir.die()
+    assert at_trip >= 9, "three batches take three round trips each"
+
+
+@pytest.mark.parametrize("reason", REASONS)
+def test_the_round_trips_of_a_restore_do_not_depend_on_what_else_the_broker_does(
+    client, new_worker, wire, reason
+):
+    def count_trips(is_busy):
+        worker = new_worker()
+        worker.deliver(250)
+        worker.look()
+        restorer, restore = reason(worker, client, new_worker)
+        restorer.early._client.ping()
+        restorer.early._client.script_load(redis_restore._READ)
+        restorer.early._client.script_load(redis_restore._RESTORE)
+        trips = []
+
+        def on_trip(send):
+            trips.append(None)
+            if is_busy and len(trips) < 1000:  # as when another worker receives a message
+                client.hset("unacked", "other", len(trips))
+            send()
+
+        wire.on_trip = on_trip
+        restore()
+        wire.on_trip = None
+        assert client.llen(QUEUE) == 250
+        client.flushall()
+        return len(trips)
+
+    to_find_them = 3 if reason is its_worker_died else 0
+    assert count_trips(is_busy=True) == count_trips(is_busy=False) == to_find_them + 3 * 2
+
+
+def test_a_batch_of_large_messages_is_bounded_in_bytes(client, new_worker):
     worker = new_worker()
-    deliver(worker, 1)
-    with private_server.client() as client:
-        (first,) = wait_until(lambda: noted(client).values(), "it is noted")
-        wait_until(lambda: next(iter(noted(client).values())) > first, "it is noted again")
+    for number in range(10):
+        worker.publish(number, headers={"filling": "x" * (BYTES_AT_ONCE // 3)})
+    worker.fetch(10)
+    the_connection_was_lost(worker, client, new_worker)
 
-        worker.early.forget(worker.fetched[0])
+    worker.turn()
+    assert client.llen(QUEUE) == 3
 
-        wait_until(lambda: noted(client) == {}, "its entry is removed")
+    worker.loop()
+    heir = new_worker()
+    heir.fetch_all()
+    assert heir.numbers() == list(range(10))
 
 
-def test_a_stopping_worker_requeues_its_waiting_messages_at_once(
-    private_server, new_worker, deliver
-):
+def test_two_workers_that_restore_the_same_messages_double_none(client, new_worker, wire):
+    dead, slow, quick = new_worker(), new_worker(), new_worker()
+    dead.deliver(3)
+    dead.look()
+    dead.die()
+    let_entries_lapse(client)
+    slow.look()
+
+    def overtake(send):
+        send(until_done=True)
+        quick.sweep()
+        quick.fetch_all()
+
+    slow.early._client.script_load(redis_restore._READ)
+    wire.on_trip = overtake  # once the slow one has read them
+    slow.loop()
+    wire.on_trip = None
+
+    assert (quick.numbers(), client.llen(QUEUE)) == ([0, 1, 2], 0)
+
+
+def test_a_worker_that_renews_its_entry_just_in_time_keeps_its_message(client, new_worker):
+    frozen, other = new_worker(), new_worker()
+    frozen.deliver(2)
+    frozen.look()
+    let_entries_lapse(client)
+    other.look()
+
+    frozen.waiting.forget(frozen.fetched[0])  # it has started
+    frozen.look()
+    other.loop()
+
+    assert left_in(client) == (0, 2, 1)
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        b"\xff not JSON",
+        "null",
+        "[1, 2]",
+        '["text", "", "celery"]',
+        '[{"headers": null}, "", "celery"]',
+        '[{"headers": {}, "properties": {"delivery_info": {}}}, ["exchange"], "celery"]',
+    ],
+)
+@pytest.mark.parametrize("reason", REASONS)
+def test_an_unreadable_entry_holds_up_no_other(client, new_worker, caplog, reason, entry):
     worker = new_worker()
-    deliver(worker, 3)
-    with private_server.client() as client:
-        wait_until(lambda: len(noted(client)) == 3, "all are noted")
-        with pytest.raises(TimeoutError):  # leaves a BRPOP that would take the first one again
-            worker.connection.drain_events(timeout=0.01)
+    worker.deliver(3)
+    worker.look()
+    tag = worker.fetched[1].message.delivery_tag
+    client.hset("unacked", tag, entry)
+    _, restore = reason(worker, client, new_worker)
 
-        worker.early.requeue(has_pool_stopped=False)
+    restore()
 
-        assert (client.llen(QUEUE), client.hlen("unacked"), noted(client)) == (3, 0, {})
-        other = new_worker()
-        fetch(other, 3)
-        assert [request.message.payload["number"] for request in other.fetched] == [0, 1, 2]
-        worker.connection.close()
-        assert (client.llen(QUEUE), client.hlen("unacked")) == (0, 3)
+    assert left_in(client)[:2] == (2, 1)
+    let_entries_lapse(client)
+    new_worker().sweep()
+    assert left_in(client) == (2, 1, 0)
+    assert f"Could not restore the unreadable message {tag}" in caplog.text
+
+
+def test_a_header_of_a_type_that_only_another_app_knows_is_restored_as_it_is(client, new_worker):
+    worker = new_worker()
+    worker.deliver(1)
+    worker.look()
+    ((tag, entry),) = client.hgetall("unacked").items()
+    payload, *route = json.loads(entry)
+    payload["headers"]["price"] = {"__type__": "money", "__value__": 10**30}
+    client.hset("unacked", tag, json.dumps([payload, *route]))
+    _, restore = its_worker_died(worker, client, new_worker)
+
+    restore()
+
+    assert json.loads(client.rpop(QUEUE))["headers"]["price"] == payload["headers"]["price"]
+
+
+def test_a_message_whose_queue_this_worker_cannot_find_is_left_to_one_that_can(client, new_worker):
+    by_pattern = Queue(QUEUE, Exchange("shop", "topic"), "orders.#")
+    dead = new_worker(by_pattern)
+    dead.publish(0, routing_key="orders.new")
+    dead.fetch(1)
+    dead.look()
+    dead.die()
+    let_entries_lapse(client)
+
+    new_worker(Queue("of another app")).sweep()
+    assert left_in(client) == (0, 1, 1)
+
+    new_worker(by_pattern).sweep()
+    assert left_in(client) == (1, 0, 0)
+
+
+# --- a shutdown ---
+
+
+def test_a_stopping_worker_does_not_fetch_the_messages_that_it_requeues(client, new_worker):
+    worker = new_worker()
+    worker.deliver(3)
+    with pytest.raises(TimeoutError):  # leaves a BRPOP that would take the first one again
+        worker.connection.drain_events(timeout=0.01)
+
+    worker.early.requeue(has_pool_stopped=False)
+
+    assert left_in(client) == (3, 0, 0)
 
 
 def test_a_run_in_the_pool_of_a_stopping_worker_stays_listed_until_it_starts_or_the_pool_stops(
-    private_server, new_worker, deliver
+    client, new_worker
 ):
     worker = new_worker()
-    deliver(worker, 2)
+    worker.deliver(2)
     starts, stays = worker.fetched
-    starts.is_in_pool = stays.is_in_pool = True
-    with private_server.client() as client:
-        worker.early.requeue(has_pool_stopped=False)
-        wait_until(lambda: len(noted(client)) == 2, "both are noted")
+    starts.go_to_pool()
+    stays.go_to_pool()
 
-        worker.early.forget(starts)
-        wait_until(lambda: list(noted(client)) == [stays.message.delivery_tag], "one is left")
+    worker.early.requeue(has_pool_stopped=False)
+    worker.waiting.forget(starts)
+    worker.look()
+    assert list(listed(client)) == [stays.message.delivery_tag]
 
-        worker.early.requeue(has_pool_stopped=True)
-        assert (client.llen(QUEUE), client.hlen("unacked"), noted(client)) == (1, 1, {})
+    worker.early.requeue(has_pool_stopped=True)
+    assert left_in(client) == (1, 1, 0)
 
 
-def test_an_urgent_message_is_listed_by_the_thread_before_its_next_look(
-    private_server, new_worker, monkeypatch
+def test_a_broker_that_refuses_scripts_gets_its_messages_back_at_a_shutdown(client, new_worker):
+    client.execute_command("ACL", "SETUSER", "default", "-@scripting")
+    worker = new_worker()
+    worker.deliver(3)
+
+    worker.early.requeue(has_pool_stopped=False)
+    worker.early.requeue(has_pool_stopped=True)
+    worker.connection.close()
+
+    assert left_in(client) == (3, 0, 0)
+
+
+def test_what_a_stopping_worker_could_not_requeue_is_restored_once_and_its_running_task_is_not(
+    client, new_worker
 ):
-    writers = []
-    update = EarlyRestore._update
+    worker, other = new_worker(), new_worker()
+    worker.deliver(3)
+    worker.fetched[0].go_to_pool()
+    worker.look()
+    client.config_set("maxmemory", 1)
+    worker.early.requeue(has_pool_stopped=False)
+    client.config_set("maxmemory", 0)
 
-    def note_and_update(*args):
-        writers.append(threading.current_thread())
-        return update(*args)
+    let_entries_lapse(client)
+    worker.look()
+    other.sweep()
+    other.fetch_all()
+    assert other.numbers() == [1, 2]
 
-    monkeypatch.setattr(EarlyRestore, "_update", note_and_update)
-    monkeypatch.setattr(early_restore, "POLL_INTERVAL", 2 * DEADLINE)
+    worker.fetched[0].message.ack()
+    worker.early.requeue(has_pool_stopped=True)
+    worker.connection.close()
+    assert left_in(client)[:2] == (0, 2)
+
+
+# --- a lost connection ---
+
+
+def test_a_reconnected_worker_restores_only_singleton_tasks_that_celery_is_not_done_with(
+    client, new_worker
+):
     worker = new_worker()
-    wait_until(lambda: writers, "the first look has begun")
+    worker.deliver(3)
+    acknowledged, failed_to_acknowledge, _ = worker.fetched
+    acknowledged.message.ack()
+    allow_restore(failed_to_acknowledge.message, False)
+    worker.takes_locks = False
+    worker.deliver(1)
+    the_connection_was_lost(worker, client, new_worker)
 
-    worker.early.note_received(request_of(SimpleNamespace(delivery_tag="7"), {}), is_urgent=True)
+    worker.loop()
 
-    with private_server.client() as client:
-        wait_until(lambda: list(noted(client)) == ["7"], "it is listed")
-    assert threading.current_thread() not in writers
-
-
-def test_the_thread_ends_with_its_worker(new_worker):
-    worker = new_worker()
-    (thread,) = [
-        thread for thread in threading.enumerate() if thread.name == "singleton-early-return"
-    ]
-
-    worker.early.close()
-
-    wait_until(lambda: not thread.is_alive(), "it has ended")
-
-
-def test_early_restore_is_off_for_other_brokers_and_short_visibility_timeouts(new_worker):
-    worker = new_worker()
-    worker.task_consumer.channel.visibility_timeout = 60
-    assert not EarlyRestore.is_needed(worker)
-
-    with Connection("memory://") as connection:
-        in_memory = SimpleNamespace(connection=connection)
-        assert not EarlyRestore.is_needed(in_memory)
+    heir = new_worker()
+    heir.fetch_all()
+    assert heir.numbers() == [2]
 
 
 @pytest.fixture
-def without_thread(new_worker, monkeypatch):
-    """Workers look only when a test says so, and take no slow test for an outage of the broker."""
-    monkeypatch.setattr(EarlyRestore, "_run", lambda _: None)
-    monkeypatch.setattr(early_restore, "POLL_INTERVAL", DEADLINE)
-
-
-@pytest.mark.usefixtures("without_thread")
-@pytest.mark.parametrize("count", [0, 20])
-def test_a_worker_renews_its_entries_and_checks_for_dead_workers_in_one_round_trip(
-    private_server, new_worker, deliver, count
-):
+def survivor(client, new_worker):
+    """A worker with a run that has outlived a restart of the broker, and is not listed yet."""
     worker = new_worker()
-    deliver(worker, count)
-    worker.early._poll(renews_all=True)
-    for request in worker.fetched[::2]:
-        worker.early.forget(request)
-    with private_server.client() as client:
-        before = client.info("stats")["total_reads_processed"]
-
-        worker.early._poll(renews_all=True)
-
-        assert client.info("stats")["total_reads_processed"] - before == 1 + 1  # INFO itself
-        assert noted(client).keys() == {
-            request.message.delivery_tag for request in worker.fetched[1::2]
-        }
+    worker.deliver(1)
+    worker.fetched[0].go_to_pool()
+    the_connection_was_lost(worker, client, new_worker)
+    worker.sweep()
+    assert left_in(client) == (0, 1, 1)
+    return worker
 
 
-@pytest.mark.usefixtures("without_thread")
-def test_the_end_of_a_run_leaves_the_entry_of_a_later_delivery(private_server, new_worker):
-    worker = new_worker()
-    earlier, later = (request_of(SimpleNamespace(delivery_tag="7"), {}) for _ in range(2))
-    worker.early.note_received(later)
-
-    worker.early.forget(earlier)
-    worker.early._poll(renews_all=True)
-
-    with private_server.client() as client:
-        assert list(noted(client)) == ["7"]
-
-
-@pytest.mark.usefixtures("without_thread")
-def test_thousands_of_entries_come_and_go_in_the_form_that_earlier_releases_read(
-    private_server, new_worker
+def test_the_entry_of_a_run_that_outlives_its_connection_is_renewed_until_its_worker_dies(
+    client, new_worker, survivor
 ):
-    worker = new_worker()
-    with private_server.client() as client:
-        for numbers in (range(10_000), range(9000, 11_500)):
-            for request in worker.fetched:
-                worker.early.forget(request)
-            worker.fetched[:] = [
-                request_of(SimpleNamespace(delivery_tag=str(n)), {}) for n in numbers
-            ]
-            for request in worker.fetched:
-                worker.early.note_received(request)
-            client.script_flush()  # as a restart does
-            began, _ = client.time()
+    other = new_worker()
+    the_connection_was_lost(survivor, client, new_worker)  # a second time
 
-            worker.early._poll(renews_all=True)
+    let_entries_lapse(client)
+    survivor.sweep()
+    other.sweep()
+    assert left_in(client) == (0, 1, 1)
 
-            entries = noted(client)
-            assert entries.keys() == set(map(str, numbers))
-            assert began <= min(entries.values()) <= max(entries.values()) < client.time()[0] + 1
-            assert client.ttl("unacked_index:held-back") > 0
+    survivor.die()
+    let_entries_lapse(client)
+    other.sweep()
+    assert left_in(client) == (1, 0, 0)
 
 
-def sweep(worker):
-    """Have a worker look for the messages of dead workers, and put them back."""
-    worker.early._poll(renews_all=True)
-    worker.loop()
-
-
-@pytest.mark.usefixtures("without_thread")
-def test_a_run_that_starts_before_the_next_poll_costs_the_broker_nothing(
-    private_server, new_worker, deliver
+@pytest.mark.parametrize(("is_celery_done", "queued"), [(True, 0), (False, 1)])
+def test_a_run_that_outlives_its_connection_is_restored_only_if_it_ends_unacknowledged(
+    client, survivor, is_celery_done, queued
 ):
-    worker = new_worker()
-    deliver(worker, 1)
-    worker.early.forget(worker.fetched[0])
-    with private_server.client() as client:
-        before = client.info("stats")["total_reads_processed"]
+    (request,) = survivor.fetched
+    allow_restore(request.message, not is_celery_done)
+    request.is_under_way = False
 
-        worker.early._poll(renews_all=False)
+    survivor.loop()
 
-        assert client.info("stats")["total_reads_processed"] - before == 1  # INFO itself
+    assert client.llen(QUEUE) == queued
 
 
-@pytest.mark.usefixtures("without_thread")
-@pytest.mark.parametrize("is_answer_lost", [False, True])
-@pytest.mark.parametrize("moment", ["during a look", "after it", "after a lost connection"])
-def test_a_run_that_has_started_leaves_no_entry(
-    private_server, new_worker, deliver, monkeypatch, moment, is_answer_lost
-):
-    worker = new_worker()
-    deliver(worker, 1)
-    early, (request,), update = worker.early, worker.fetched, worker.early._update
+def test_a_run_that_outlives_its_connection_is_restored_at_a_cold_shutdown(client, survivor):
+    survivor.early.requeue(has_pool_stopped=False)
+    assert left_in(client) == (0, 1, 1)
 
-    def update_with_accidents(*tags):
-        if moment == "during a look":
-            early.forget(request)
-        update(*tags)
-        if is_answer_lost:
-            raise ConnectionError
-
-    with monkeypatch.context() as patch, suppress(ConnectionError):
-        patch.setattr(early, "_update", update_with_accidents)
-        early._poll(renews_all=False)
-    if moment == "after a lost connection":
-        early.disconnect()
-    if moment != "during a look":
-        early.forget(request)
-    early._poll(renews_all=False)
-
-    with private_server.client() as client:
-        assert noted(client) == {}
+    survivor.early.requeue(has_pool_stopped=True)
+    assert left_in(client) == (1, 0, 0)
 
 
-@pytest.mark.usefixtures("without_thread")
-@pytest.mark.parametrize("has_looked", [False, True])
-def test_an_entry_from_a_lost_connection_does_not_take_the_message_from_the_next_worker(
-    private_server, new_worker, deliver, has_looked
-):
-    first = new_worker()
-    deliver(first, 1)
-    first.early._poll(renews_all=True)
-    first.connection.close()  # kombu requeues the message
-    first.early.disconnect()
-    second = new_worker()
-    fetch(second, 1)
-    second.early.forget(second.fetched[0])
-    with private_server.client() as client:
-        let_entries_lapse(client, are_deliveries_old=has_looked)
-        if has_looked:
-            second.early._poll(renews_all=False)
-
-        sweep(new_worker())
-
-        assert (client.llen(QUEUE), client.hlen("unacked")) == (0, 1)
-
-
-@pytest.mark.usefixtures("without_thread")
-@pytest.mark.parametrize("is_stopping", [False, True])
-def test_messages_that_a_worker_could_not_requeue_are_restored_from_their_entries(
-    private_server, new_worker, deliver, is_stopping
-):
-    worker = new_worker()
-    deliver(worker, 2)
-    worker.early._poll(renews_all=True)
-    with private_server.client() as client:
-        if is_stopping:
-            client.execute_command("ACL", "SETUSER", "default", "-watch")
-            worker.early.requeue(has_pool_stopped=False)
-            client.execute_command("ACL", "SETUSER", "default", "+watch")
-        else:
-            worker.early.disconnect()
-        let_entries_lapse(client)
-        worker.early._poll(renews_all=True)
-
-        sweep(new_worker())
-
-        assert (client.llen(QUEUE), noted(client)) == (2, {})
-
-
-@pytest.mark.usefixtures("without_thread")
-def test_a_message_whose_move_has_failed_is_restored_from_its_entry(
-    private_server, new_worker, deliver
-):
-    worker = new_worker()
-    deliver(worker, 1)
-    worker.early._poll(renews_all=True)
-    with private_server.client() as client:
-        worker.early.forget(worker.fetched[0], is_moved=True)
-        let_entries_lapse(client)
-
-        sweep(worker)
-
-        assert (client.llen(QUEUE), noted(client)) == (1, {})
-
-
-@pytest.mark.usefixtures("without_thread")
-def test_a_renewal_that_fails_just_before_the_connection_is_lost_removes_no_entry(
-    private_server, new_worker, deliver, monkeypatch
-):
-    worker = new_worker()
-    deliver(worker, 1)
-    worker.early._poll(renews_all=True)
-    with monkeypatch.context() as patch, suppress(ConnectionError):
-        patch.setattr(worker.early, "_update", Mock(side_effect=ConnectionError))
-        worker.early._poll(renews_all=True)
-
-    worker.early.disconnect()
-    worker.early._poll(renews_all=False)
-
-    with private_server.client() as client:
-        assert len(noted(client)) == 1
-
-
-def lose_connection(worker, client, can_restore=False):
-    """What Celery does: it closes the channel, which has kombu try to restore its messages."""
-    if not can_restore:
-        client.execute_command("ACL", "SETUSER", "default", "-watch")
-    with suppress(NoPermissionError):
-        worker.task_consumer.channel.close()
-    client.execute_command("ACL", "SETUSER", "default", "+watch")
-    worker.early.disconnect()
-
-
-def reconnect(worker):
-    worker.task_consumer = Consumer(worker.connection.channel())
-    worker.early.connect()
-
-
-@pytest.mark.usefixtures("without_thread")
-@pytest.mark.parametrize("prefix", ["", "shop:"])
-def test_a_reconnected_worker_restores_in_order_what_kombu_could_not(
-    private_server, new_worker, deliver, prefix
-):
-    # Given messages without entries: one has ended, one has started, and the others wait
-    worker = new_worker(prefix)
-    deliver(worker, 250)
-    ended, started = worker.fetched[:2]
-    ended.message.ack()
-    worker.early.forget(ended)
-    worker.early.forget(started)
-    with private_server.client() as client:
-        lose_connection(worker, client)
-        worker.early.disconnect()  # Celery stops its steps after each failure to start them
-
-        reconnect(worker)
-        worker.loop()
-
-        assert (client.llen(prefix + QUEUE), client.hlen(prefix + "unacked")) == (249, 0)
-    other = new_worker(prefix)
-    fetch(other, 249)
-    assert [request.message.payload["number"] for request in other.fetched] == list(range(1, 250))
-
-
-@pytest.mark.usefixtures("without_thread")
+@pytest.mark.parametrize("is_running", [False, True])
 @pytest.mark.parametrize("restored_by", ["kombu", "its entry"])
 def test_a_reconnected_worker_takes_no_message_from_another_worker(
-    private_server, new_worker, deliver, restored_by
+    client, new_worker, restored_by, is_running
 ):
     worker, other = new_worker(), new_worker()
-    deliver(worker, 1)
-    worker.early._poll(renews_all=True)
-    with private_server.client() as client:
-        lose_connection(worker, client, can_restore=restored_by == "kombu")
-        let_entries_lapse(client)
-        sweep(other)
-        fetch(other, 1)
-        if restored_by == "kombu":  # so soon that clocks cannot tell who got it last
-            client.zincrby("unacked_index", -5, other.fetched[0].message.delivery_tag)
+    worker.deliver(1)
+    worker.look()
+    if is_running:
+        worker.fetched[0].go_to_pool()
+    worker.lose_connection(can_restore=restored_by == "kombu")
+    let_entries_lapse(client)
+    other.sweep()
+    other.fetch(1)
+    if restored_by == "kombu":  # so soon that clocks cannot tell who got it last
+        client.zincrby("unacked_index", -5, other.fetched[0].message.delivery_tag)
 
-        reconnect(worker)
-        worker.loop()
+    worker.reconnect()
+    worker.loop()
+    worker.early.requeue(has_pool_stopped=True)
 
-        assert (client.llen(QUEUE), client.hlen("unacked")) == (0, 1)
+    assert left_in(client)[:2] == (0, 1)
 
 
-@pytest.mark.usefixtures("without_thread")
-def test_a_reconnected_worker_retries_a_refused_restore_and_leaves_plain_tasks_alone(
-    private_server, new_worker, deliver, monkeypatch
+@pytest.mark.parametrize("has_looked", [False, True])
+def test_an_entry_from_a_lost_connection_does_not_take_the_message_from_the_next_worker(
+    client, new_worker, has_looked
+):
+    first, second = new_worker(), new_worker()
+    first.deliver(1)
+    first.look()
+    first.lose_connection(can_restore=True)
+    second.fetch(1)
+    second.waiting.forget(second.fetched[0])
+    let_entries_lapse(client, are_deliveries_old=has_looked)
+    if has_looked:
+        second.waiting.write()
+
+    new_worker().sweep()
+
+    assert left_in(client) == (0, 1, 0)
+
+
+@pytest.mark.parametrize("failed", ["to reconnect", "to move it"])
+def test_a_message_that_its_worker_has_given_up_is_restored_from_its_entry(
+    client, new_worker, failed
 ):
     worker = new_worker()
-    deliver(worker, 1)
-    monkeypatch.setattr(worker.early, "note_received", lambda _: None)  # as for a plain task
-    deliver(worker, 2)
-    with private_server.client() as client:
-        lose_connection(worker, client)
-        client.execute_command("ACL", "SETUSER", "default", "-watch")
-        later = []
-        worker.timer.call_after = lambda _, call, args: later.append(call)
-        reconnect(worker)
-        worker.loop()
-        client.execute_command("ACL", "SETUSER", "default", "+watch")
-        before = client.llen(QUEUE)
+    worker.deliver(1)
+    worker.look()
+    if failed == "to reconnect":
+        worker.lose_connection()
+    else:
+        worker.waiting.forget(worker.fetched[0], is_moved=True)
+    let_entries_lapse(client)
+    worker.look()
 
-        later.pop()()
+    new_worker().sweep()
 
-        assert (client.llen(QUEUE) - before, client.hlen("unacked"), later) == (1, 1, [])
+    assert left_in(client) == (1, 0, 0)
 
 
-@pytest.mark.usefixtures("without_thread")
-def test_after_an_outage_of_the_broker_living_workers_get_time_to_renew_their_entries(
-    private_server, new_worker, deliver
+# --- a message that kombu has read, and could not record ---
+
+
+@pytest.mark.parametrize("visibility_timeout", [3600, 5])
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_a_message_that_kombu_could_not_record_is_restored_whatever_its_task(
+    client, new_worker, wire, has_arrived, visibility_timeout
 ):
-    late, first = new_worker(), new_worker()
-    deliver(late, 1)
-    late.early._poll(renews_all=True)
-    first.early._renewed_at = time.monotonic() - 100 * DEADLINE
-    with private_server.client() as client:
-        let_entries_lapse(client)
+    worker = new_worker(ROUTED, visibility_timeout=visibility_timeout)
+    worker.takes_locks = False
+    worker.deliver(1)  # so that it is connected
+    worker.fetched[0].message.ack()
+    worker.publish(1, priority=9, compression="zlib")
+    mishap = cut_off_after if has_arrived else cut_off_before
+    wire.on_trip = lambda send: send() if client.keys(f"{QUEUE}*") else mishap(send, client)
+    with pytest.raises(RedisConnectionError):
+        worker.fetch(1)
+    wire.on_trip = None
+    assert left_in(client) == (0, int(has_arrived), 0)
+    the_connection_was_lost(worker, client, new_worker)
 
-        sweep(first)
-        assert client.llen(QUEUE) == 0
+    worker.loop()
 
-        sweep(first)
-        assert client.llen(QUEUE) == 1
+    heir = new_worker(ROUTED)
+    heir.fetch_all()
+    assert heir.numbers() == [1]
+    assert heir.fetched[0].message.properties["priority"] == 9
+
+
+@pytest.mark.parametrize("trouble", ["has not reconnected", "finds Redis full"])
+def test_a_worker_that_stops_before_it_can_restore_an_unrecorded_message_leaves_it_to_others(
+    client, new_worker, trouble
+):
+    worker = new_worker()
+    fail_to_record(worker, client, 0)
+    if trouble == "has not reconnected":
+        worker.lose_connection()
+    else:
+        client.config_set("maxmemory", 1)
+
+    worker.early.requeue(has_pool_stopped=True)
+    worker.early.close()
+
+    client.config_set("maxmemory", 0)
+    let_entries_lapse(client)
+    new_worker().sweep()
+    assert left_in(client) == (1, 0, 0)
+
+
+def test_a_worker_that_stops_while_the_broker_is_down_names_the_message_that_it_loses(
+    private_server, client, new_worker, caplog
+):
+    worker = new_worker()
+    worker.publish(0, headers={"task": "shop.buy_ticket"}, correlation_id="order-7")
+    client.config_set("maxmemory", 1)
+    with pytest.raises(ResponseError):
+        worker.fetch(1)
+    worker.lose_connection()
+    private_server.kill()
+
+    worker.early.close()
+
+    assert "Task shop.buy_ticket[order-7] is lost" in caplog.text
+    private_server.restart()
+
+
+@pytest.mark.parametrize(
+    ("options", "keeps_list"),
+    [({}, True), ({"visibility_timeout": 60}, False), ({"ack_emulation": False}, False)],
+)
+def test_a_worker_keeps_no_list_if_kombu_is_as_quick_or_records_nothing(
+    new_worker, options, keeps_list
+):
+    worker = new_worker(**options)
+
+    EarlyRestoreStep(worker).start(worker)
+
+    assert (get_early_restore(worker) is not None) == keeps_list
+
+
+def test_a_worker_of_another_broker_restores_nothing(new_worker):
+    worker = new_worker()
+    worker.connection = Connection("memory://")
+
+    EarlyRestoreStep(worker).start(worker)
+
+    assert get_early_restore(worker) is None

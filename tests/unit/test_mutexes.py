@@ -42,7 +42,7 @@ from celery_singleton_lock.locking.stores.workflows import Report, Workflow
 from celery_singleton_lock.locking.threads import Threads
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import SignalSafeEvent
-from celery_singleton_lock.worker.brokers.redis_restore import EarlyRestore
+from celery_singleton_lock.worker.brokers.redis_list import WaitingList
 from celery_singleton_lock.worker.brokers.sqs import SQS, Attributes
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.reporter import WaitReporter
@@ -339,25 +339,19 @@ def asking_for_a_coroutine():
 
 
 def listing_waiting_messages():
-    class Unconnected(EarlyRestore):
-        def connect(self):
-            pass
-
-        def _run(self):
-            pass
-
+    class Unconnected(WaitingList):
         def _update(self, new, gone):
             pass
 
-    restore = Unconnected(None)
+    waiting = Unconnected(None, None)
     request = SimpleNamespace(message=SimpleNamespace(delivery_tag="tag"), delivery_info={})
 
     def operation():
-        restore.note_received(request)
-        restore._write(renews_all=True)
-        restore.forget(request)
+        waiting.note_received(request)
+        waiting.write(renews_all=True)
+        waiting.forget(request)
 
-    return lambda: (operation, restore)
+    return lambda: (operation, waiting)
 
 
 #: Where a mutex is, and what takes it.
@@ -378,8 +372,8 @@ OPERATIONS = {
     ("locking/threads.py", "_mutex"): submitting,
     ("prometheus.py", "_counting"): counting,
     ("body/abort.py", "_mutex"): aborting,
-    ("worker/brokers/redis_restore.py", "_mutex"): listing_waiting_messages,
-    ("worker/brokers/redis_restore.py", "_writing"): listing_waiting_messages,
+    ("worker/brokers/redis_list.py", "_mutex"): listing_waiting_messages,
+    ("worker/brokers/redis_list.py", "_writing"): listing_waiting_messages,
     ("worker/brokers/sqs.py", "_mutex"): handing_back,
     ("worker/waiting/dozes.py", "_mutex"): dozing,
     ("worker/waiting/reporter.py", "_mutex"): reporting,

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from celery_singleton_lock.inspection import discarding
-from celery_singleton_lock.worker.brokers.redis_restore import POLL_INTERVAL
+from celery_singleton_lock.worker.brokers.redis_list import POLL_INTERVAL
 from support.apps.worker_app import history, open_gate
 from support.tasks.deck_tasks import by_callable, early, order, with_callable_limit
 from support.waiting import DEADLINE, wait_until

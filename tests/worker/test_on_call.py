@@ -14,7 +14,7 @@ from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
 from celery_singleton_lock.cli import singleton
-from celery_singleton_lock.worker.brokers.redis_restore import RETURNS_AFTER
+from celery_singleton_lock.worker.brokers.redis_list import RETURNS_AFTER
 from support.asking import ask
 from support.patience import patient
 from support.waiting import DEADLINE, SHORT_TTL, wait_until

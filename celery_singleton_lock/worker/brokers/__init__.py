@@ -4,6 +4,7 @@
   RabbitMQ are in ``worker/backlog/``, because they store backlogs.
 - ``prefetch``, ``limits``, ``tls_buffer``: keep messages coming from RabbitMQ.
 - ``redis_pop``: takes a message from a Redis queue in such a way that a crash cannot lose it.
-- ``redis_restore``: returns the waiting messages of a crashed worker to a Redis queue.
+- ``redis_list``: lists the messages that wait in a worker, so that others notice when it crashes.
+- ``redis_restore``: returns messages to their Redis queues after a crash, an outage or a shutdown.
 - ``access``: how commands and metrics reach the broker without hanging.
 """
