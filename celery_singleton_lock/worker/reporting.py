@@ -35,6 +35,13 @@ class ReportingRequest(Request):
         reopen_dropped_connections()
         return super().cancel(*args, **kwargs)
 
+    def _announce_cancelled(self, *args: Any, **kwargs: Any) -> None:
+        try:
+            super()._announce_cancelled(*args, **kwargs)
+        except Exception:  # noqa: BLE001 -- whatever the result backend raises
+            self._log_backend_error()
+            self._already_cancelled = True  # or Celery would take the run for revoked, and drop it
+
     def on_timeout(self, soft: bool, timeout: float) -> None:
         """Celery's hook for time limits. At the hard limit, it stores FAILURE."""
         if soft:  # the task runs on, so its message has to stay as it is
