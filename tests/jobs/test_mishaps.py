@@ -6,12 +6,19 @@ The manual's recipes run on one Redis, with the default settings: a short ``visi
 
 from __future__ import annotations
 
+import os
+import re
+import signal
 import time
+from collections import Counter
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
+from celery import states
 
+from celery_singleton_lock.worker.brokers.redis_list import RETURNS_AFTER
 from redis_server import RedisServer
 from support.jobs import mishaps
 from support.jobs.manual_recipes import RECIPES
@@ -24,6 +31,7 @@ from support.worker.tiers import IN_CI, row
 # now     well before a lock would expire. For a retry, once that is due
 # minute  within a minute
 # after   once the process is no longer busy. For a queued call, that is the worker of its queue
+# heals   once a reservation of a minute has expired, counted from when the call was due
 # hour    once the reservation has expired
 # lost    never, as in plain Celery
 # resend  it is lost too, but its caller can send it again a minute after it was due
@@ -39,18 +47,21 @@ inside_delay    keyed_order      now/resend     now/after    now/now    now/erro
 inside_delay    webhook          now/lost       now/after    now/now    now/error
 inside_delay    keyed_webhook    now/lost       now/after    now/now    now/error
 inside_delay    unique           hour/lost      after/after  now/now    now/error
+inside_delay    healing          heals/lost     after/after  now/now    now/error
 inside_delay    periodic         now/lost       now/after    now/now    now/error
 queued          order            -              now/after    now/lost   now/now
 queued          keyed_order      -              now/after    now/resend now/now
 queued          webhook          -              now/after    now/lost   now/now
 queued          keyed_webhook    -              now/after    now/lost   now/now
 queued          unique           -              after/after  hour/lost  now/now
+queued          healing          -              after/after  heals/lost now/now
 queued          periodic         -              now/after    now/lost   now/now
 just_received   order            now/minute     now/after    now/now    now/now
 just_received   keyed_order      now/minute     now/after    now/now    now/now
 just_received   webhook          now/minute     now/after    now/now    now/now
 just_received   keyed_webhook    now/minute     now/after    now/now    now/now
 just_received   unique           minute/minute  after/after  now/now    now/now
+just_received   healing          minute/minute  after/after  now/now    now/now
 just_received   periodic         now/?          now/after    now/now    now/now
 parked          order            now/minute     now/after    now/now    now/now
 parked          keyed_order      now/minute     now/after    now/now    now/now
@@ -65,12 +76,14 @@ running         keyed_order      minute/minute  after/after  now/now    now/fail
 running         webhook          minute/minute  after/after  now/now    now/fails
 running         keyed_webhook    minute/minute  after/after  now/now    now/fails
 running         unique           minute/lost    after/after  now/now    now/fails
+running         healing          minute/lost    after/after  now/now    now/fails
 running         periodic         minute/lost    after/after  now/now    now/fails
 finished        order            minute/now     after/now    now/now    now/now
 finished        keyed_order      minute/now     after/now    now/now    now/now
 finished        webhook          minute/now     after/now    now/now    now/now
 finished        keyed_webhook    minute/now     after/now    now/now    now/now
 finished        unique           minute/now     after/now    now/now    now/now
+finished        healing          minute/now     after/now    now/now    now/now
 finished        periodic         minute/now     after/now    now/now    now/now
 awaiting_retry  order            minute/minute  after/after  hour/lost  now/now
 awaiting_retry  releasing_order  now/minute     now/after    now/lost   now/now
@@ -78,9 +91,22 @@ awaiting_retry  keyed_order      now/minute     now/after    now/resend now/now
 awaiting_retry  webhook          now/minute     now/after    now/lost   now/now
 awaiting_retry  keyed_webhook    now/minute     now/after    now/lost   now/now
 awaiting_retry  unique           minute/minute  after/after  hour/lost  now/now
+awaiting_retry  healing          minute/minute  after/after  heals/lost now/now
 awaiting_retry  periodic         now/minute     now/after    now/lost   now/now
 """
+#: A second mishap during the recovery. The cells count from the second one, for each recipe with
+#: ``acks_late``.
+TWO_MISHAPS = """
+mishaps                            parked      running        awaiting_retry
+killed_then_the_restorer_too       now/now     now/now        now/now
+killed_then_redis_is_full          now/now     now/now        now/now
+killed_then_restart                now/minute  now/minute     now/minute
+restart_then_killed_in_the_outage  now/minute  minute/minute  now/minute
+restart_then_killed                now/minute  minute/minute  now/minute
+restart_twice                      now/now     now/now        now/now
+"""
 SECONDS = {"now": 15.0, "error": 15.0, "fails": 15.0, "minute": 60.0}
+SECONDS["heals"] = mishaps.RETRY_DELAY + SECONDS["minute"] + SECONDS["now"]
 #: Seconds for which a test watches what must not happen.
 WATCHED_FOR = 3.0
 #: These wait for no expiry. They get the usual deadline, because a fault in them takes an hour.
@@ -98,6 +124,11 @@ def scenes():
                 found.setdefault((where, mishap), {})[recipe] = cell.split("/")
     for scene, cells in found.items():
         yield row(IN_CI if scene in FAST else AT_NIGHT, *scene, cells, id="-".join(scene))
+    (_, *places), *rows = map(str.split, TWO_MISHAPS.strip().splitlines())
+    for mishap, *cells in rows:
+        for where, cell in zip(places, cells, strict=True):
+            recipes = dict.fromkeys(("keyed_order", "keyed_webhook", "webhook"), cell.split("/"))
+            yield row(AT_NIGHT, where, mishap, recipes, id=f"{where}-{mishap}")
 
 
 @pytest.fixture
@@ -237,3 +268,213 @@ def test_a_success_survives_a_restart_with_this_setting(new_scene, where, settin
 
     watch(scene, cells, SECONDS)
     assert scene.shop.notes("webhook has served") == ["this"]
+
+
+@pytest.mark.parametrize(
+    ("first_call", "served"), [("success", "first"), ("failure", "second"), ("revoke", "second")]
+)
+def test_a_unique_task_that_heals_itself_succeeds_once_if_its_message_was_only_slow(
+    new_scene, first_call, served
+):
+    # Given a call that has been in its queue for more than a minute
+    scene = new_scene(["healing"])
+    (task,) = scene.tasks
+    worker = scene.start("one", "others", concurrency=1)
+    ids = {"first": mishaps.publish(task, "this", headers={"stop": first_call})}
+    time.sleep(task.lock_duplicate_window + 0.1)
+    with scene.server.client(1) as store:
+        assert store.pexpire(task.lock("concert", "this").key, 0)
+
+    # When it is sent twice more, and then the queue is read
+    ids["second"] = mishaps.publish(task, "this")
+    assert mishaps.publish(task, "this") == ids["second"] != ids["first"]
+    if first_call == "revoke":
+        scene.shop.app.control.revoke(ids["first"])
+        worker.wait_for_log("flagged as revoked")
+    scene.shop.app.control.add_consumer("celery")
+
+    # Then the work is done once
+    wait_until(lambda: set(map(scene.state, ids.values())) <= states.READY_STATES, "both end")
+    assert scene.shop.notes("healing has served") == [ids[served]]
+
+
+# --- a restart of the broker, beside a plain task ---
+
+#: How a task ends, and the runs that follow from that. Each may start once.
+ENDINGS = "success", "failure", "retry", "expires", "chain"
+SEQUELS = "retry, again", "next step"
+TWINS = [
+    row(IN_CI, "prefork", ["restarting"], "after it"),
+    row(AT_NIGHT, "prefork", ["early", "late"], "after it"),
+    *(
+        row(AT_NIGHT, pool, ["early", "late", "restarting"], when)
+        for pool in ("prefork", "threads", "gevent")
+        for when in ("after it", "in the outage", "in the outage, without results")
+        if (pool, when) != ("prefork", "after it")
+    ),
+]
+
+
+def send_twins(app, acks):
+    """Send a plain task and a singleton for each ending."""
+    results = []
+    for name, ending in product(twin_names(acks), ENDINGS):
+        call = app.tasks[name].si(ending)
+        if ending == "chain":
+            call |= app.tasks[name].si("next step")
+        results.append(call.apply_async(expires=3600 if ending == "expires" else None))
+    return results
+
+
+def twin_names(acks):
+    return [f"{kind} {each}" for each in acks for kind in ("plain", "singleton")]
+
+
+def let_messages_expire(broker):
+    for tag, entry in broker.hgetall("unacked").items():
+        broker.hset("unacked", tag, re.sub(r'"expires": "\d{4}', '"expires": "2000', entry))
+
+
+def restart_and_wait_for_the_restore(scene, **options):
+    """A call with a countdown is restored for certain, and behind all that was received before."""
+    last = scene.shop.app.tasks["singleton late"].apply_async(("last",), countdown=3600)
+    scene.one.wait_for_log(f"[{last.id}] received")
+    scene.short_restart(**options)
+    wait_until(lambda: scene.one.logs().count(f"[{last.id}] received") == 2, "it is restored")
+
+
+def wait_until_all_have_ended(scene):
+    with scene.server.client() as broker:
+
+        def count_left():
+            return broker.pipeline().llen("celery").hlen("unacked").execute()
+
+        wait_until(lambda: count_left() == [0, 1], "only the call with the countdown is left")
+
+
+@pytest.mark.by_version
+@pytest.mark.parametrize(("pool", "acks", "ends"), TWINS)
+def test_a_restart_makes_no_task_start_more_often_than_its_plain_twin(new_scene, pool, acks, ends):
+    scene = new_scene([], task_ignore_result="without results" in ends)
+    notes = scene.shop.notes
+    count = len(twin_names(acks)) * len(ENDINGS)
+    # In the threads pool, half of them are still waiting for a thread.
+    slots = count // 2 if (pool, ends) == ("threads", "after it") else count
+    scene.one = scene.start("one", "celery", pool=pool, concurrency=slots + (pool == "gevent"))
+    results = send_twins(scene.shop.app, acks)
+    wait_until(lambda: len(notes("twin at the gate")) == slots, "all slots are in use")
+    with scene.server.client() as broker:
+        let_messages_expire(broker)
+
+    def end_all():
+        scene.open_gates()
+        wait_until(lambda: len(notes("twin has passed the gate")) == count, "all have ended")
+        time.sleep(mishaps.OUTAGE)
+
+    if ends == "after it":
+        restart_and_wait_for_the_restore(scene)
+        assert {scene.state(result.id) for result in results} == {states.PENDING}
+        scene.open_gates()
+        wait_until(lambda: {scene.state(r.id) for r in results} <= states.READY_STATES, "all end")
+        wait_until_all_have_ended(scene)
+    else:
+        restart_and_wait_for_the_restore(scene, in_outage=end_all)
+        time.sleep(2 * WATCHED_FOR)
+
+    for each in acks:
+        ours = Counter(notes(f"singleton {each} starts"))
+        twin = Counter(notes(f"plain {each} starts"))
+        # In the outage, it is chance whether a retry or the next step can be sent.
+        expected = ENDINGS + SEQUELS if ends == "after it" else ENDINGS
+        assert Counter(expected) <= twin <= Counter(ENDINGS + SEQUELS), each
+        assert Counter(expected) <= ours <= Counter(ENDINGS + SEQUELS), each
+
+
+@AT_NIGHT
+def test_a_running_task_stays_with_its_worker_after_a_long_outage(new_scene):
+    scene = new_scene(["keyed_order"])
+    scene.running()
+
+    scene.short_restart(in_outage=partial(time.sleep, RETURNS_AFTER + 5))
+    scene.add_free_worker()
+    time.sleep(RETURNS_AFTER + 15)
+
+    task_id = scene.this["keyed_order"]
+    assert (scene.one.logs() + scene.other.logs()).count(f"[{task_id}] received") == 1
+
+
+@AT_NIGHT
+@pytest.mark.by_version
+@pytest.mark.parametrize(
+    ("pool", "ended_by"), [("prefork", "a kill"), ("prefork", "Celery"), ("gevent", "Celery")]
+)
+def test_a_task_that_is_cut_short_in_or_after_a_restart_starts_again(new_scene, pool, ended_by):
+    scene = new_scene(
+        [],
+        worker_cancel_long_running_tasks_on_connection_loss=ended_by == "Celery",
+        task_default_exchange="shop",  # over a closed channel, kombu finds none of its queues
+        task_default_exchange_type="topic",
+    )
+    scene.one = scene.start("one", "celery", pool=pool, concurrency=2)
+    result = scene.shop.app.tasks["singleton restarting"].delay("success")
+    (pid,) = wait_until(lambda: scene.shop.notes("twin at the gate"), "it runs")
+
+    restart_and_wait_for_the_restore(scene)
+    if ended_by == "a kill":
+        os.kill(int(pid), signal.SIGKILL)
+
+    wait_until(lambda: len(scene.shop.notes("twin at the gate")) == 2, "it starts again")
+    scene.open_gates()
+    wait_until(lambda: scene.state(result.id) == states.SUCCESS, "it succeeds")
+    wait_until_all_have_ended(scene)
+    assert scene.shop.notes("singleton restarting starts") == ["success", "success"]
+
+
+@AT_NIGHT
+@pytest.mark.by_version
+def test_a_task_that_its_pool_process_has_not_confirmed_at_a_restart_starts_once(new_scene):
+    scene = new_scene([])
+    task = scene.shop.app.tasks["singleton restarting"]
+    scene.one = scene.start("one", "celery", concurrency=1)
+    scene.open_gates()
+    task.delay("success").get(timeout=DEADLINE)
+    child = int(scene.shop.notes("twin at the gate")[0])
+    os.kill(child, signal.SIGSTOP)
+    result = task.delay("failure")
+
+    restart_and_wait_for_the_restore(scene)
+    os.kill(child, signal.SIGCONT)
+
+    wait_until(lambda: scene.state(result.id) == states.FAILURE, "it has run")
+    wait_until_all_have_ended(scene)
+    assert scene.shop.notes(f"{task.name} starts") == ["success", "failure"]
+
+
+@pytest.mark.by_version
+@pytest.mark.parametrize(
+    ("pool", "name"),
+    [
+        row(IN_CI, "prefork", "singleton late"),
+        row(AT_NIGHT, "threads", "plain early"),
+        row(AT_NIGHT, "gevent", "singleton early"),
+    ],
+)
+def test_a_restart_loses_no_message_that_is_on_its_way_to_the_worker(new_scene, pool, name):
+    # Given a message that Redis has sent to the worker, whose BRPOP lasts long enough for that
+    scene = new_scene([], broker_transport_options={"polling_interval": DEADLINE})
+    scene.one = scene.start("one", "celery", pool=pool, concurrency=1)
+    scene.open_gates()
+    with scene.server.client() as broker:
+        wait_until(lambda: "brpop" in str(broker.client_list()), "it waits for a message")
+        scene.one.kill("SIGSTOP")
+        result = scene.shop.app.tasks[name].delay("success")
+        assert (broker.llen("celery"), broker.hlen("unacked")) == (0, 0)
+
+    # When the worker reads it after Redis has gone down
+    scene.server.kill()
+    scene.one.kill("SIGCONT")
+    scene.one.wait_for_log("Cannot connect")
+    scene.server.restart()
+
+    wait_until(lambda: scene.state(result.id) == states.SUCCESS, "it has run")
+    assert scene.shop.notes(f"{name} starts") == ["success"]

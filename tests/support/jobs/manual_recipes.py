@@ -30,5 +30,6 @@ RECIPES = {
     "releasing_order": {**_ORDER, "lock_on_retry": "release"},
     "webhook": _options(_ORDERS_OF_0_4, "handle_webhook"),
     "unique": _options(_GUIDES / "deduplicate.md", "rebuild_index"),
+    "healing": _options(_GUIDES / "deduplicate.md", "sync_stock"),
     "periodic": _options(_GUIDES / "periodic-tasks.md", "refresh_prices"),
 }

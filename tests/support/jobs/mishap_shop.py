@@ -4,10 +4,11 @@ A header says where a call has to stop, because an argument would make it differ
 """
 
 import fcntl
+import os
 import time
 from pathlib import Path
 
-from celery import Celery, bootsteps
+from celery import Celery, Task, bootsteps
 from celery.signals import before_task_publish, task_success, worker_process_init
 
 from celery_singleton_lock import SingletonTask
@@ -42,9 +43,32 @@ def work(self, event, who):
             wait_at_gate(self.name, self.request.id)
         if stop == "retry" and not self.request.retries:
             raise self.retry(countdown=app.conf.retry_delay)
-        # Equal ticks are different work once they are a second apart, so each one counts.
-        work = self.request.id if self.name == "periodic" else who
+        if stop == "failure":
+            raise ValueError("declined")
+        # These calls are different work once they are a second apart, so each one counts.
+        work = self.request.id if self.name in ("periodic", "healing") else who
         note(f"{self.name} has served", work)
+
+
+def end_as_told(self, ending):
+    """The body of the twins: a plain task and a singleton, for each way to acknowledge them."""
+    note(f"{self.name} starts", f"{ending}, again" if self.request.retries else ending)
+    wait_at_gate("twin", os.getpid())
+    note("twin has passed the gate")
+    if ending == "failure":
+        raise ValueError("declined")
+    if ending == "retry" and not self.request.retries:
+        raise self.retry(countdown=0)
+
+
+ACKS = {
+    "early": {},
+    "late": {"acks_late": True},
+    "restarting": {"acks_late": True, "reject_on_worker_lost": True},
+}
+for acks, options in ACKS.items():
+    for kind, base in ("plain", Task), ("singleton", SingletonTask):
+        app.task(end_as_told, name=f"{kind} {acks}", base=base, bind=True, **options)
 
 
 def stop_before_release(sender, **_):

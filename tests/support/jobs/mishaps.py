@@ -8,9 +8,10 @@ from contextlib import ExitStack
 from celery import states
 
 from celery_singleton_lock import locks
-from support.waiting import wait_until
+from support.lapsing import LIST
+from support.waiting import DEADLINE, wait_until
 
-SLOTS = 7
+SLOTS = 8
 #: Seconds for which Redis is down.
 OUTAGE = 3.0
 #: Seconds until a retry is due, in which the mishap has to begin.
@@ -39,8 +40,8 @@ class Scene:
         self.other = None
         self.reads_all_queues = True
 
-    def start(self, name, queues):
-        worker = self.launch_worker(self.shop, name, queues, concurrency=SLOTS)
+    def start(self, name, queues, concurrency=SLOTS, **options):
+        worker = self.launch_worker(self.shop, name, queues, concurrency=concurrency, **options)
         assert worker.ready()
         return worker
 
@@ -143,6 +144,58 @@ class Scene:
         self.open_gates()
         time.sleep(OUTAGE)
         self.server.restart()
+
+    def short_restart(self, in_outage=lambda: None):
+        """Redis is back as soon as the worker "one" has missed it. The gates stay closed."""
+        misses = self.one.logs().count("Cannot connect")
+        connections = self.one.logs().count("Connected to")
+        self.server.kill()
+        wait_until(lambda: self.one.logs().count("Cannot connect") > misses, "it has noticed")
+        in_outage()
+        self.server.restart()
+        if self.one:
+            wait_until(lambda: self.one.logs().count("Connected to") > connections, "it is back")
+
+    # --- two mishaps, the second during the recovery from the first ---
+
+    def killed_then_the_restorer_too(self):
+        restorer = self.kill_beside_a_restorer()
+        with self.server.client() as broker:
+            entries = broker.zcard(LIST)
+            give_up_at = time.monotonic() + DEADLINE
+            while broker.zcard(LIST) == entries:  # without a pause, to hit the restore
+                assert time.monotonic() < give_up_at
+        restorer.kill()
+
+    def killed_then_redis_is_full(self):
+        restorer = self.kill_beside_a_restorer()
+        with self.server.client() as broker:
+            broker.config_set("maxmemory", 1)
+            restorer.wait_for_log("The broker refused")
+            broker.config_set("maxmemory", 0)
+
+    def killed_then_restart(self):
+        self.kill_beside_a_restorer()
+        time.sleep(25)  # so that the entries lapse during the outage, or just after it
+        self.restart()
+
+    def kill_beside_a_restorer(self):
+        restorer = self.start("restorer", "unused", concurrency=1)
+        self.killed()
+        return restorer
+
+    def restart_then_killed_in_the_outage(self):
+        self.short_restart(in_outage=self.killed)
+
+    def restart_then_killed(self):
+        self.short_restart()
+        time.sleep(2)  # so that no call counts as just received
+        self.killed()
+
+    def restart_twice(self):
+        self.short_restart()
+        self.short_restart()
+        self.open_gates()
 
     # --- afterwards ---
 
