@@ -15,6 +15,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 
+import celery
 import pytest
 from celery import states
 
@@ -411,6 +412,8 @@ def test_a_running_task_stays_with_its_worker_after_a_long_outage(new_scene):
     ("pool", "ended_by"), [("prefork", "a kill"), ("prefork", "Celery"), ("gevent", "Celery")]
 )
 def test_a_task_that_is_cut_short_in_or_after_a_restart_starts_again(new_scene, pool, ended_by):
+    if pool == "gevent" and celery.VERSION < (5, 5):
+        pytest.skip("this pool cannot end single runs before Celery 5.5")
     scene = new_scene(
         [],
         worker_cancel_long_running_tasks_on_connection_loss=ended_by == "Celery",
