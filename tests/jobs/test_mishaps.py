@@ -317,13 +317,18 @@ TWINS = [
 
 
 def send_twins(app, acks):
-    """Send a plain task and a singleton for each ending."""
+    """Send a plain task and a singleton for each ending, and return the singletons' results.
+
+    A plain task's result may never be ready: its RETRY can overwrite the next attempt's SUCCESS.
+    """
     results = []
     for name, ending in product(twin_names(acks), ENDINGS):
         call = app.tasks[name].si(ending)
         if ending == "chain":
             call |= app.tasks[name].si("next step")
-        results.append(call.apply_async(expires=3600 if ending == "expires" else None))
+        result = call.apply_async(expires=3600 if ending == "expires" else None)
+        if name.startswith("singleton"):
+            results.append(result)
     return results
 
 
@@ -378,7 +383,9 @@ def test_a_restart_makes_no_task_start_more_often_than_its_plain_twin(new_scene,
         restart_and_wait_for_the_restore(scene)
         assert {scene.state(result.id) for result in results} == {states.PENDING}
         scene.open_gates()
-        wait_until(lambda: {scene.state(r.id) for r in results} <= states.READY_STATES, "all end")
+        runs = len(twin_names(acks)) * len(ENDINGS + SEQUELS)
+        wait_until(lambda: len(notes("twin has passed the gate")) >= runs, "all have run")
+        wait_until(lambda: {scene.state(r.id) for r in results} <= states.READY_STATES, "ours end")
         wait_until_all_have_ended(scene)
     else:
         restart_and_wait_for_the_restore(scene, in_outage=end_all)
