@@ -24,6 +24,7 @@ from .body.retry import keeping_for_retry, passing_headers_to_retry, retry_call
 from .body.run import Run
 from .body.start import start
 from .body.started import store_started
+from .body.stored_states import update_state
 from .callers.outcomes import is_published_by_canvas
 from .callers.results import (
     Answered,
@@ -41,6 +42,7 @@ from .locking.lease import Lease
 from .manual_lock import Lock
 from .messages.headers import next_headers
 from .options.lock_options import LockOptions, is_enabled
+from .options.names import DEDUPLICATING_SCOPES
 from .options.policies import Conflict
 from .publishing.calls import arguments_as_sent, check_arguments, check_options, make_call
 from .publishing.in_tests import TIMETABLE
@@ -368,6 +370,13 @@ class SingletonTask(CeleryTask):
                 options["headers"] = {**ours, **options["headers"]}
             return super().retry(**options)
 
+    def update_state(self, *args: Any, **kwargs: Any) -> Any:
+        """Store a state, as in Celery. ``IGNORED`` does not overwrite the outcome of a call.
+
+        That is, of one that was skipped, answered with an earlier result, interrupted or requeued.
+        """
+        return update_state(self, super().update_state, *args, **kwargs)
+
     def replace(self, sig: Any) -> Any:
         """Replace the task, as in Celery. A redelivered copy of its message then does not run."""
         if self.request.called_directly:
@@ -448,7 +457,10 @@ class SingletonTask(CeleryTask):
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> SingletonResult | Any:  # noqa: N802
         """Return the result for a task id, as a :class:`SingletonResult`."""
-        return singleton_result(super().AsyncResult(task_id, **kwargs))
+        result = singleton_result(super().AsyncResult(task_id, **kwargs))
+        if isinstance(result, SingletonResult) and self.lock_scope not in DEDUPLICATING_SCOPES:
+            result._singleton_may_be_shared = False
+        return result
 
     @property
     def _singleton_options(self) -> LockOptions | None:

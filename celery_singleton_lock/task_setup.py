@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from celery.signals import task_unknown, worker_process_init, worker_ready
 
+from .app.checks import warnings_of
 from .app.context import wrap_task_call
 from .app.locks import AppLocks
 from .body.run import Run
@@ -80,9 +81,9 @@ def set_up_task(cls: Any, app: Any) -> None:
         setattr(cls, name, _unbound(getattr(options, name)) if own is None else own)
     for feature in options.hooks(Feature):
         feature.on_bound(cls, app)
-        for warning in feature.warnings(cls, options):
+        for warning in warnings_of(feature.warnings, cls, options):
             warnings.warn(warning, stacklevel=2)
-    for line in warnings_on_untidy_options(cls):
+    for line in warnings_of(warnings_on_untidy_options, cls):
         logger.warning(line)
     throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
     cls.throws = (*(error for error in throws if error is not LockHeldError), LockHeldError)
@@ -130,7 +131,7 @@ def _keep_no_idle_connection(**_: Any) -> None:
 
 @worker_ready.connect
 def _log_missing_bases(sender: Any, **_: Any) -> None:
-    for line in warn_of_missing_bases(sender.app):
+    for line in warnings_of(warn_of_missing_bases, sender.app):
         logger.warning(line)
 
 

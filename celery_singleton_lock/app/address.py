@@ -17,6 +17,7 @@ from ..options.lock_options import own_setting
 from ..options.names import add_namespace, namespaced_errors, setting_name
 from ..options.parsing import key_prefix
 from ..options.untidy_names import warnings_on_untidy_settings
+from .checks import warnings_of
 
 logger = get_logger(__name__)
 
@@ -53,7 +54,7 @@ def find_store(app: Any) -> StoreAddress:
     """
     with namespaced_errors(app):  # errors name settings with the app's namespace, such as CELERY_
         address = _find_store(app)
-    for line in warnings_on_untidy_settings(app):
+    for line in warnings_of(warnings_on_untidy_settings, app):
         logger.warning(line)
     return replace(address, origin=add_namespace(app, address.origin))
 

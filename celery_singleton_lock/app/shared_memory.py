@@ -21,6 +21,7 @@ class Status(ctypes.Structure):
         is_stopping: The worker stops. In a warm shutdown, Celery does not notify running bodies.
         is_unchecked: The worker has started without its store, and has yet to test it.
         lacks_revokes: It has yet to read which calls were revoked while it was not connected.
+        has_unsent_revokes: An outage has kept it from recording revokes in the store.
         is_failing: A run was requeued for an outage, and no such run has reached the store since.
         has_hung: Whether ``hangs_until`` was ever set. If not, no run has to look at it.
         hangs_until: For each bucket of lock keys, until when its server is not asked, by the
@@ -32,6 +33,7 @@ class Status(ctypes.Structure):
         ("is_stopping", ctypes.c_bool),
         ("is_unchecked", ctypes.c_bool),
         ("lacks_revokes", ctypes.c_bool),
+        ("has_unsent_revokes", ctypes.c_bool),
         ("is_failing", ctypes.c_bool),
         ("has_hung", ctypes.c_bool),
         ("hangs_until", ctypes.c_double * BUCKETS),

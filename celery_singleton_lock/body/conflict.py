@@ -48,6 +48,7 @@ from .finishing import is_about_to_release, may_release_soon, note_timeout
 from .late_calls import may_take_reservation, take_reservation
 from .paused import first_equal_call
 from .requeue import requeue
+from .revoked_holders import pass_revoked_holder
 from .run import Run
 from .store_access import acquire, call_store, is_kept_for_min_hold, is_with_itself
 
@@ -128,6 +129,7 @@ class ConflictHandler:
                 self.end_as_duplicate_of(first)
         if may_take_reservation(run, answer):  # its own expired, and a newer queued call has one
             answer = take_reservation(run, answer)
+        answer = pass_revoked_holder(run, answer)
         answer = self._wait_for_finished_holder(answer)
         if run.waiting.is_only_delayed_by_outage and not answer.is_acquired:
             equal_call = find_equal_call(run, answer)
@@ -246,7 +248,8 @@ class ConflictHandler:
             return answer, False  # the minimum hold time keeps seats taken after their bodies end
         (seats,) = call_store(run, partial(run.locks.store.seats, [run.key]))
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
-        if any(may_release_soon(run, holder) for holder in held[-MAX_HOLDERS_CHECKED:]):
+        checked = held[-MAX_HOLDERS_CHECKED:]
+        if any(may_release_soon(run, holder, answer.is_stored) for holder in checked):
             return answer, True
         # A holder may have left in the meantime. Then its seat is free, or was handed to us.
         seats_of_others = [seat for seat in seats if seat.holder.task_id != run.id]

@@ -35,13 +35,14 @@ def is_about_to_release(run: Run, answer: Acquisition) -> bool:
     """Whether the holder in ``answer`` will release the lock in a moment."""
     if run.options.policy.latest_wins or answer.is_kept or is_with_itself(run, answer):
         return False
-    return may_release_soon(run, answer.holder)
+    return may_release_soon(run, answer.holder, answer.is_stored)
 
 
-def may_release_soon(run: Run, holder: Holder) -> bool:
+def may_release_soon(run: Run, holder: Holder, is_stored: bool) -> bool:
     """Whether a holder has stored its result, or is this run's parent and may be ending.
 
-    This may read the result backend, except with ``on_conflict="wait"``.
+    This may read the result backend, except with ``on_conflict="wait"``, or if the run ignores
+    its result and ``is_stored`` says that the lock's holder does too.
     """
     if not holder.task_id or not holder.fencing_token:
         return False  # it is a manual lock, or has not started
@@ -55,6 +56,8 @@ def may_release_soon(run: Run, holder: Holder) -> bool:
     if run.options.is_workflow and timed_out.holder_fencing_token == holder.fencing_token:
         # An earlier call has waited in vain for this very holder. A workflow holds its lock long
         # after its first task has stored a result.
+        return False
+    if not is_stored and run.is_result_ignored:
         return False
     return run.options.on_conflict != "wait" and is_finished(run.task, holder.task_id)
 

@@ -18,7 +18,7 @@ from ..callers.result_backend import (
 )
 from ..callers.results import end_succeeded_copy
 from ..errors import Holder, KeyDerivationError, LockHeldError
-from ..internals import is_awaited_by_eager_canvas
+from ..internals import eager_next_steps
 from ..locking.keys import success_key
 from ..locking.stores.base import Acquisition, Window
 from ..locking.stores.calls import KnowsCalls
@@ -26,6 +26,7 @@ from ..messages.headers import DUE
 from ..messages.window import call_window
 from ..options.policies import AnswerRepeat, FailRepeat, Outcome, SkipRepeat
 from ..publishing.in_tests import eager_result
+from .chords import can_answer_chord, needs_results
 from .conflict import ConflictHandler
 from .requeue import requeue
 from .run import Run
@@ -80,13 +81,16 @@ def end_as_repeat(run: Run, success: Holder) -> NoReturn:
 def _repeat_outcome(run: Run, success: Holder) -> Outcome:
     if run.options.on_conflict == "fail":
         return FailRepeat("its on_conflict is 'fail'")
-    # After a success, the next steps would run a second time.
-    if not run.options.lock_idempotency_key or _has_next_steps(run):
+    steps = _next_steps(run)
+    callback = steps.pop("chord", None)
+    if steps or not run.options.lock_idempotency_key:  # those steps would run a second time
+        return SkipRepeat()
+    if callback and not can_answer_chord(run, callback):
         return SkipRepeat()
     if first := eager_result(run.task.app, success.task_id):
         return AnswerRepeat(first.result)
     is_result_unwanted = run.task.ignore_result if run.is_eager else run.is_result_ignored
-    if is_result_unwanted:
+    if is_result_unwanted and not (callback and needs_results(callback)):
         return AnswerRepeat(None)
     return _outcome_from_backend(run, success)
 
@@ -106,16 +110,18 @@ def _outcome_from_backend(run: Run, success: Holder) -> Outcome:
     return SkipRepeat()
 
 
-def _has_next_steps(run: Run) -> bool:
+def _next_steps(run: Run) -> dict[str, Any]:
+    """What waits for the run's result, by the names of the request's attributes."""
     request = run.task.request
-    if request.chain or request.chord or request.callbacks:
-        return True
-    return run.is_eager and is_awaited_by_eager_canvas()
+    steps = {"chain": request.chain, "callbacks": request.callbacks, "chord": request.chord}
+    if run.is_eager:
+        steps.update(eager_next_steps())
+    return {name: step for name, step in steps.items() if step}
 
 
 def _has_its_outcome(run: Run) -> bool:
     """Whether a run whose task id has succeeded can end silently, with nobody left waiting (R6)."""
-    others_wait_for_it = _has_next_steps(run) and not run.waiting.is_redelivered
+    others_wait_for_it = _next_steps(run) and not run.waiting.is_redelivered
     if run.is_eager or others_wait_for_it:
         return False
     return run.is_result_ignored or has_succeeded(run.task, run.id)

@@ -21,6 +21,7 @@ from celery import states
 from ..app.context import NO_LEASE, RUN, leave
 from ..app.events import Origin, log_fields
 from ..app.locks import AppLocks, Hold
+from ..callers import result_backend
 from ..callers.results import Requeued
 from ..errors import Holder, StoreError
 from ..escaping import get_logger, task_id_str
@@ -111,6 +112,7 @@ class Run:
         is_in_body: Whether its body is running now.
         is_replaced: Whether its body has called ``replace()``, which has published the replacement.
         state: STARTED, and then its final state; ``None`` if Celery does not report one.
+        stored_state: The last state that ``update_state()`` has stored for it.
         blocks_until: After a failed requeue, the monotonic time until which it waits in its slot.
     """
 
@@ -129,6 +131,7 @@ class Run:
     is_in_body = False
     is_replaced = False
     state: str | None = states.STARTED
+    stored_state: str | None = None
     blocks_until = 0.0
 
     is_started = False
@@ -276,6 +279,20 @@ class Run:
         """
         return sys.exc_info()[1] is self._earlier_error
 
+    def has_stored_success(self) -> bool:
+        """After ``Ignore``: whether the body has stored SUCCESS itself, as in Celery's guide.
+
+        It may have called the result backend directly. That is worth a read only with a window,
+        because a redelivered copy of the message looks there anyway.
+        """
+        if self.stored_state == states.SUCCESS:
+            return True
+        if not (self.window and self.started_at) or self.is_result_ignored:
+            return False
+        task = self.task
+        is_readable = result_backend.result_readers(type(task), task.app) == "all"
+        return is_readable and result_backend.has_succeeded(task, self.id, self.started_at)
+
     def end(self, state: str | None, retval: Any, is_reported: bool = True) -> None:
         """Release the run's lock. It is safe to call this twice, or for a run without a lock.
 
@@ -293,6 +310,8 @@ class Run:
         has_reported_success = state == states.SUCCESS and is_reported
         has_succeeded = has_reported_success or self.is_replaced
         try:
+            if state == states.IGNORED and not (has_succeeded or self.was_refused):
+                has_succeeded = self.has_stored_success()
             self.release(has_succeeded)
         except BaseException:
             # A time limit has interrupted the release. Try again, or the lock would stay held.

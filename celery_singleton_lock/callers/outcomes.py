@@ -54,10 +54,12 @@ def prepare_skip(
 
 
 def prepare_answer(task: Any, ending: Answered, value: Any, is_result_ignored: bool) -> Answered:
-    """Store SUCCESS, so that ``.get()`` returns ``value``. Returns ``ending``, for raising it."""
+    """Store SUCCESS, so that ``.get()`` returns ``value``. Returns ``ending``, for raising it.
+
+    The run's chord gets ``value`` too, as after a return.
+    """
     request = task.request
-    if not is_result_ignored:
-        task.backend.mark_as_done(request.id, value, request=request)
+    task.backend.mark_as_done(request.id, value, request, not is_result_ignored)
     if request.is_eager:
         ending.result = value
     else:  # it goes to the main process, which only shows it

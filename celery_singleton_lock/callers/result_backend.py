@@ -16,6 +16,9 @@ from ..escaping import get_logger
 
 logger = get_logger(__name__)
 
+#: The reason that Celery stores for a revoke without ``terminate``.
+NOT_TERMINATED = "revoked"
+
 
 class StoredOutcome(NamedTuple):
     """What the result backend says about a run.
@@ -45,6 +48,18 @@ class StoredOutcome(NamedTuple):
 def is_finished(task: Any, task_id: str) -> bool:
     """Whether an outcome of this run is stored; False if the result backend cannot say."""
     return stored_state(task, task_id) in states.READY_STATES
+
+
+def has_body_ended(task: Any, task_id: str) -> bool:
+    """As :func:`is_finished`, for a run that has started.
+
+    Celery 5.5 and 5.6 store REVOKED for such a run even without ``terminate``, and it goes on.
+    """
+    if stores_no_results(task.app):
+        return False
+    state, result = stored_outcome(task, task_id)
+    is_only_revoked = state == states.REVOKED and getattr(result, "args", ()) == (NOT_TERMINATED,)
+    return state in states.READY_STATES and not is_only_revoked
 
 
 def has_succeeded(task: Any, task_id: str, published_at: float = 0.0) -> bool:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import math
+import time
+from collections.abc import Callable
 from functools import lru_cache, wraps
 from typing import Any, NoReturn, cast
 
-from celery import states
+from celery import VERSION, states
 from celery.exceptions import Ignore, TaskRevokedError
+from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import AsyncResult, EagerResult
 
 from ..errors import Holder, LeaseLostError, LockHeldError
@@ -17,6 +21,8 @@ from ..internals import is_of_package
 logger = get_logger(__name__)
 
 _PACKAGE = __name__.partition(".")[0]
+#: Seconds between two reads of a result whose caller Celery may not wake.
+POLL_INTERVAL = 1.0
 
 
 class DuplicateTaskError(LockHeldError, TaskRevokedError):
@@ -56,6 +62,19 @@ class SingletonResult(CeleryResult):
 
     #: Strictly private: the class that this one adds to.
     _theirs: type[AsyncResult] = AsyncResult
+    #: Strictly private: whether its task may give one id to several callers.
+    _singleton_may_be_shared = True
+
+    if VERSION < (5, 7):
+
+        def get(self, timeout: float | None = None, *args: Any, **kwargs: Any) -> Any:
+            """Wait for the result, as in Celery, even if another caller has the same task id."""
+            if not (self._singleton_may_be_shared and hasattr(self.backend, "redis")):
+                return super().get(timeout, *args, **kwargs)
+            get = super().get
+            return _get_polling(self, lambda seconds: get(seconds, *args, **kwargs), timeout)
+
+        wait = get
 
     def __copy__(self) -> SingletonResult:
         copied = cast(SingletonResult, super().__copy__())
@@ -78,6 +97,27 @@ class SingletonResult(CeleryResult):
         result.is_duplicate = is_duplicate
         result.holder = holder
         return result
+
+
+def _get_polling(result: AsyncResult, get: Callable[[float], Any], timeout: float | None) -> Any:
+    """Wait for a result with ``get(seconds)``, and read its state in between.
+
+    Before Celery 5.7, the Redis backend wakes one result object for each task id, and none once
+    any of them has been garbage-collected.
+    """
+    started_at = time.monotonic()
+    give_up_at = started_at + (timeout or math.inf)
+    while True:
+        seconds = min(POLL_INTERVAL, give_up_at - started_at)
+        try:
+            return get(seconds)
+        except CeleryTimeoutError:
+            is_error_of_task = time.monotonic() - started_at < seconds
+            if result.ready():
+                return get(seconds)
+            started_at = time.monotonic()
+            if is_error_of_task or started_at >= give_up_at:
+                raise
 
 
 def singleton_result(result: Any) -> Any:
@@ -127,7 +167,11 @@ class SingletonEagerResult(CeleryEagerResult):
         return self.result.holder if self.is_duplicate else None
 
 
-class Skipped(Ignore):
+class OwnIgnore(Ignore):
+    """Strictly private: this package has ended a run, and has seen to its stored state."""
+
+
+class Skipped(OwnIgnore):
     """Raised in the worker to skip a run. Users never see it: they get ``DuplicateTaskError``.
 
     The main process recognises it, and so does ``apply()``, which makes a result out of ``error``.
@@ -146,7 +190,7 @@ class Interrupted(LeaseLostError, Skipped):  # noqa: N818 -- Celery's Ignore has
         super().__init__(message)
 
 
-class Answered(Ignore):
+class Answered(OwnIgnore):
     """Strictly private: ends a repeat that has got the first call's result.
 
     It does not return that value, because Celery would then call ``on_success`` a second time.
@@ -166,10 +210,10 @@ def end_succeeded_copy(task: Any) -> NoReturn:
     logger.info(
         "Task %s[%s] has already succeeded, so it is not run again", *fields.values(), extra=fields
     )
-    raise Ignore("another delivery of this message has already succeeded")
+    raise OwnIgnore("another delivery of this message has already succeeded")
 
 
-class Requeued(Ignore):
+class Requeued(OwnIgnore):
     """Strictly private: notifies the worker's main process that this run was requeued."""
 
 

@@ -56,7 +56,10 @@ def _unordered_fields(annotations: Sequence[Any]) -> Iterator[str]:
     for annotation in annotations:
         yield from _unordered_fields(get_args(annotation))
         if hasattr(annotation, "model_rebuild"):  # pydantic may not have built its schema yet
-            annotation.model_rebuild(raise_errors=False)
+            try:
+                annotation.model_rebuild(raise_errors=False)
+            except Exception:  # noqa: BLE001 -- it has no schema, as BaseModel itself
+                continue
         yield from _sets_in(getattr(annotation, "__pydantic_core_schema__", None), field="root")
 
 
@@ -76,5 +79,5 @@ def _sets_in(schema: Any, field: str) -> Iterator[str]:
         if key == "fields" and isinstance(part, dict):
             for name in part:
                 yield from _sets_in(part[name], name)
-        elif key != "default":
+        elif key not in ("default", "metadata"):  # those have the user's own data
             yield from _sets_in(part, schema.get("name", field))  # a dataclass names fields there

@@ -23,7 +23,6 @@ from datetime import datetime, timezone
 from functools import partial
 from typing import Any, NamedTuple, cast
 
-from celery import states
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from ..app.context import is_outside_workflow
@@ -32,7 +31,7 @@ from ..app.hooks import lock_keys
 from ..app.locks import AppLocks
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..app.overdue import warn_if_overdue
-from ..callers.result_backend import has_succeeded, is_finished, result_readers, stored_state
+from ..callers.result_backend import has_body_ended, has_succeeded, is_finished, result_readers
 from ..callers.results import DuplicateTaskError, SingletonResult
 from ..errors import StoreError
 from ..escaping import get_logger, task_id_str
@@ -41,12 +40,13 @@ from ..locking.keys import first_call_key, key_digest, key_with_headers, queued_
 from ..locking.stores.base import UNSTORED, UNSURE, Reservation, Window
 from ..locking.stores.calls import QueuedCall
 from ..messages.delivery import new_message_id, publish_time, read_message_id
-from ..messages.headers import ALSO_RESERVED, RESERVED
+from ..messages.headers import ALSO_RESERVED, HEADER, NEVER, RESERVED
 from ..messages.window import new_window
 from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
 from ..options.names import DEDUPLICATING_SCOPES
 from ..signals import lock_refused
 from .in_tests import TIMETABLE, eager_result, reserves_in_test
+from .revoked import has_just_revoked, is_revoked
 from .unsent import can_deduplicate, if_failed, if_held_back, stop_deduplicating
 
 logger = get_logger(__name__)
@@ -236,11 +236,39 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
     def send_with_id(**more: Any) -> Any:
         return send(**with_message_id({**message, **more}))
 
-    if not call.is_to_be_reserved or is_always_published(message):
+    if not call.is_to_be_reserved:
+        return send_with_id()
+    if is_always_published(message):
+        if has_just_revoked() and _follows_revoked(task, call):
+            message = _never_skipped(message)
         return send_with_id()
     if not (_can_reserve(task.app, call.options) and can_deduplicate(task)):
         return send_with_id()
     return _reserve_and_send(task, call, message, send_with_id)
+
+
+def _follows_revoked(task: Any, call: Call) -> bool:
+    """Whether a revoked call has the lock, which a worker may not know yet. If so, free it."""
+    options = call.options
+    may_be_dropped = options.lock_scope == "one_in_total" and options.on_conflict != "wait"
+    if call.is_sent_by_worker or not may_be_dropped or not _can_reserve(task.app, options):
+        return False
+    locks = AppLocks.of(task.app)
+    key = locks.address.key_prefix + call.key
+    try:
+        holder = locks.hangs.call(key, partial(locks.store.holder, key))
+    except StoreError:
+        return False  # the worker checks the holder when the store is back
+    if holder is None or not is_revoked(locks, holder, is_running=holder.state == "held"):
+        return False
+    locks.cancel(key, holder.task_id, options.lock_min_hold_from_start)
+    return True
+
+
+def _never_skipped(message: Mapping[str, Any]) -> dict[str, Any]:
+    """The options of a call that counts as requeued, so that it waits for its lock (R5)."""
+    headers = {**(message.get("headers") or {}), HEADER: NEVER.next_header()}
+    return {**message, "headers": headers}
 
 
 def _reserve_and_send(
@@ -285,8 +313,10 @@ def _reserve_and_send(
         raise
     else:
         locks.outages.record_success(key)
+        if claimant.follows_revoked:
+            message = _never_skipped(message)
         if reservation is None:  # no key is free, but this call is no duplicate
-            return send()
+            return send(**message)
         if not reservation.is_reserved:
             if reservation.is_running:
                 time_limits = message.get("time_limit"), message.get("soft_time_limit")
@@ -417,10 +447,19 @@ def _reserve(
         )
         if release_if_orphaned(locks, task, call.options, kept):
             continue  # the key was kept for a run that has ended, and is free now
-        if kept.key == claimant.own_key and _release_if_revoked(locks, task, kept):
-            continue
-        if _is_duplicate_of_holder(task, call.options, message, reservation):
-            if not reservation.is_running or not is_finished(task, holder.task_id):
+        is_duplicate = _is_duplicate_of_holder(task, call.options, message, reservation)
+        # Even if it is sent, as with rpc://, a worker may drop it before it knows of the revoke.
+        may_be_dropped = call.options.policy.drops_duplicates and has_just_revoked()
+        is_in_the_way = is_duplicate or may_be_dropped
+        can_be_revoked = is_in_the_way and holder.state != "succeeded"
+        if can_be_revoked and is_revoked(locks, holder, reservation.is_running):
+            min_hold = call.options.lock_min_hold_from_start
+            if not reservation.is_over and locks.store.cancel(kept.key, holder.task_id, min_hold):
+                continue
+            claimant.follows_revoked = True  # it still has the lock, or is first in line
+        elif is_duplicate:
+            may_have_result = reservation.is_running and reservation.is_stored
+            if not (may_have_result and has_body_ended(task, holder.task_id)):
                 return reservation
             # The holder's result is stored, and its lock is about to be free. If the caller knows
             # the result already, it expects a new run, so wait a moment for the release.
@@ -445,16 +484,6 @@ def _is_unrecorded_success(task: Any, window: Window, refusal: Reservation) -> b
     if not (refusal.is_same_call and is_in_window):
         return False
     return has_succeeded(task, holder.task_id, published_at=holder.since)
-
-
-def _release_if_revoked(locks: AppLocks, task: Any, kept: KeptLock) -> bool:
-    """Free the reservation of a revoked call, which no worker does while that is in a backlog."""
-    if result_readers(type(task), task.app) != "all":
-        return False
-    task_id = kept.holder.task_id
-    if stored_state(task, task_id) != states.REVOKED:
-        return False
-    return locks.store.cancel(kept.key, task_id)
 
 
 def _is_duplicate_of_holder(

@@ -8,6 +8,7 @@ from typing import Any
 
 import billiard.common
 
+from ..app.checks import warnings_of
 from ..app.locks import AppLocks
 from ..app.overdue import allowed_time
 from ..errors import SingletonError
@@ -127,7 +128,7 @@ def _on_locks(app: Any, probe: str) -> dict[str, Any]:
             # The asking process has this lock. If we see its holder, both use one store.
             holder = locks.store.holder(probe)
             report["probe"] = holder.task_id if holder else ""
-            report["store_concerns"] = locks.store.concerns()
+            report["store_concerns"] = warnings_of(locks.store.concerns)
         except SingletonError as error:
             report["store_error"] = str(error)
 

@@ -8,6 +8,8 @@ A revoke does not name its task, so those of plain tasks are recorded too. A wor
 therefore writes to a second, much smaller set. It must not trim the first, on which other workers
 rely. Every worker reads both. Plain tasks ignore them, unless they are steps of a workflow.
 
+Callers read them too, so that a revoked call covers no duplicates: see ``publishing/revoked``.
+
 A revoke that comes during an outage is recorded when the store is back, if the worker still runs.
 """
 
@@ -16,7 +18,6 @@ from __future__ import annotations
 import time
 from collections import OrderedDict, deque
 from collections.abc import Iterable
-from hashlib import blake2b
 from typing import Any, cast
 
 from celery import bootsteps
@@ -29,6 +30,7 @@ from ..locking.keys import recently_revoked_key, revoked_key
 from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..locking.stores.terms import arrival_of
 from ..options.lock_options import is_enabled
+from ..publishing.revoked import REUSABLE_AFTER, shortened
 from ..state import StateKey
 from .base_request import BaseRequest
 from .store_check import is_outage
@@ -48,11 +50,7 @@ READ_INTERVAL = 1.0
 RETRY_AFTER = 2.0
 #: Seconds for which a worker waits for the record before it consumes.
 LONGEST_WAIT = 5.0
-#: Seconds after a revoke from which a call with that id is a new one, as in Celery. Until then it
-#: may be a retry, or a later step of a chain.
-REUSABLE_AFTER = 3 * 3600
 _LONGEST_ID = 1024
-_UUID_LENGTH = 36
 
 
 class _Copy:
@@ -92,12 +90,6 @@ class _Copy:
             has_more = len(found) == 2 * AT_ONCE
 
 
-def _shortened(task_id: str) -> str:
-    """An id that takes no more memory than a UUID does."""
-    text = task_id.encode("utf-8", "surrogatepass")
-    return task_id if len(text) <= _UUID_LENGTH else blake2b(text, digest_size=16).hexdigest()
-
-
 class RevokeRecord:
     """What one worker knows of the revokes. Only the main loop may call its public methods."""
 
@@ -121,7 +113,7 @@ class RevokeRecord:
             if self._has_backlogs:
                 self._large.unsent.append(text)
             else:
-                self._small.unsent.append(_shortened(text))
+                self._small.unsent.append(shortened(text))
         self._update()
 
     def on_connection(self) -> None:
@@ -146,7 +138,7 @@ class RevokeRecord:
         """Whether a call is revoked. A much later call that reuses its task id is not."""
         task_id = task_id_str(request.id)
         in_large = self._large.revoked_at.get(task_id, 0)
-        in_small = self._small.revoked_at.get(_shortened(task_id), 0)
+        in_small = self._small.revoked_at.get(shortened(task_id), 0)
         revoked_at = max(in_large, in_small) / 1_000_000
         if not revoked_at or revoked_at < time.time() - REMEMBERED_FOR:
             return False
@@ -194,8 +186,11 @@ class RevokeRecord:
                 self._is_behind = False
             refusals.note_success()
             status.lacks_revokes = False
+            status.has_unsent_revokes = False
         except StoreError as error:
             refusals.log(error)
+            has_unsent = bool(self._large.unsent or self._small.unsent)
+            status.has_unsent_revokes = has_unsent and is_outage(error)
             if not is_outage(error):  # locks work without the record, which an ACL may forbid
                 status.lacks_revokes = False
         finally:

@@ -79,9 +79,10 @@ def _with_cleanup(
     def command_with_hook(state: Any, *args: Any, **kwargs: Any) -> Any:
         reopen_dropped_connections()  # Celery stores REVOKED
         show_running_to_celery()
-        answer = command(state, *args, **kwargs)
+        # First, because a caller that sees REVOKED may send the call again at once.
         if revoked is _revoked_by_id and (record := get_revoke_record(state.consumer)):
             record.add(maybe_list(kwargs.get("task_id")) or ())
+        answer = command(state, *args, **kwargs)
         for request in revoked(**kwargs):
             request.give_up()
             if parking := get_parking(running_consumer(request.app)):

@@ -10,6 +10,7 @@ from typing import Any
 from celery import Task
 from celery.app import routes
 
+from ..app.checks import warnings_of
 from ..app.locks import AppLocks
 from ..app.schedules import beat_intervals
 from ..escaping import MUTED, TO_UNMUTE, are_loggers_muted, short_repr, shorten
@@ -42,7 +43,7 @@ def warnings_on_tasks(worker: Any) -> Iterator[str]:
     lines = list(_all_task_warnings(worker, partial(_names, most=MOST_NAMED)))
     # Not for ``doctor``, which would then always fail, although there may be nothing to correct.
     with worker.app.connection_for_read() as connection:  # does not connect
-        lines += _warnings_on_untested_broker(connection)
+        lines += warnings_of(_warnings_on_untested_broker, connection)
     return (add_namespace(worker.app, line) for line in lines)
 
 
@@ -52,13 +53,13 @@ def warnings_on_setup(worker: Any) -> Iterator[str]:
     They include some that would be too much for the log at each start.
     """
     lines = [
-        *warn_of_missing_bases(worker.app),
-        *_all_task_warnings(worker, _names),
-        *_warnings_on_losses(worker.app, _names),
-        *warnings_on_untidy_settings(worker.app),
+        *warnings_of(warn_of_missing_bases, worker.app),
+        *warnings_of(_all_task_warnings, worker, _names),
+        *warnings_of(_warnings_on_losses, worker.app, _names),
+        *warnings_of(warnings_on_untidy_settings, worker.app),
     ]
     for task in tasks_that_lock(worker.app):
-        lines += warnings_on_untidy_options(type(task))
+        lines += warnings_of(warnings_on_untidy_options, type(task))
     if are_loggers_muted():
         lines.append(f"{MUTED}. {TO_UNMUTE}")
     return (add_namespace(worker.app, line) for line in lines)
@@ -70,26 +71,28 @@ def _all_task_warnings(worker: Any, names: Names) -> Iterator[str]:
 
     app = worker.app
     tasks = tasks_that_lock(app)
-    yield from _warnings_on_bodies_without_lock(worker, tasks, names)
+    yield from warnings_of(_warnings_on_bodies_without_lock, worker, tasks, names)
     pool = pool_named(pool_name(worker.pool_cls))
     if not pool.enforced(worker.time_limit):
-        yield from warnings_on_missing_time_limits(pool, tasks, app.amqp.queues.consume_from, names)
+        yield from warnings_of(
+            warnings_on_missing_time_limits, pool, tasks, app.amqp.queues.consume_from, names
+        )
     with app.connection_for_read() as connection:  # does not connect
         transport = connection.transport.driver_type
-    yield from _warnings_on_waiting(app, tasks, transport == "amqp", names)
+    yield from warnings_of(_warnings_on_waiting, app, tasks, transport == "amqp", names)
     if transport == "amqp":
-        yield from _warnings_on_delayed_delivery(app, tasks, names)
+        yield from warnings_of(_warnings_on_delayed_delivery, app, tasks, names)
     if transport == "redis":
         visibility = read_visibility_timeout(app.conf.broker_transport_options)
-        yield from _warnings_on_visibility(worker, tasks, visibility, names)
-    yield from _warnings_on_schedules(tasks)
-    yield from _warnings_on_shared_rates(tasks, names)
-    yield from _warnings_on_shared_headers(tasks, names)
-    yield from _warnings_on_interrupts(worker, pool, tasks, names)
-    yield from _warnings_on_missing_prefix(app)
-    yield from warn_of_unordered_sets(tasks)
-    yield from warn_of_lookalikes(app, tasks, names)
-    yield from warn_of_shared_caches(app)
+        yield from warnings_of(_warnings_on_visibility, worker, tasks, visibility, names)
+    yield from warnings_of(_warnings_on_schedules, tasks)
+    yield from warnings_of(_warnings_on_shared_rates, tasks, names)
+    yield from warnings_of(_warnings_on_shared_headers, tasks, names)
+    yield from warnings_of(_warnings_on_interrupts, worker, pool, tasks, names)
+    yield from warnings_of(_warnings_on_missing_prefix, app)
+    yield from warnings_of(warn_of_unordered_sets, tasks)
+    yield from warnings_of(warn_of_lookalikes, app, tasks, names)
+    yield from warnings_of(warn_of_shared_caches, app)
 
 
 def _warnings_on_missing_prefix(app: Any) -> Iterator[str]:

@@ -15,6 +15,7 @@ from celery import bootsteps
 from celery.exceptions import WorkerShutdown
 from celery.worker import state
 
+from ..app.checks import warnings_of
 from ..app.locks import AppLocks
 from ..errors import ConfigurationError, SingletonError, StoreError
 from ..escaping import get_logger
@@ -89,7 +90,7 @@ def check_now(worker: Any) -> bool:
         logger.warning("%s. Starting anyway: tasks that need a lock wait until it is up", error)
         locks.outages.record("check", error)
     locks.store.close()  # the first children that are forked need not inherit a connection
-    for line in startup_warnings.warnings_on_tasks(worker):
+    for line in warnings_of(startup_warnings.warnings_on_tasks, worker):
         logger.warning(line)
     return True
 
@@ -125,7 +126,7 @@ def _keep_checking(app: Any) -> None:
 def _probe_store(app: Any) -> None:
     locks = AppLocks.of(app)
     locks.check(_lock_options(app))
-    concerns = locks.store.concerns()
+    concerns = warnings_of(locks.store.concerns)
     locks.shared.status.is_unchecked = False
     logger.info("Singleton locks are stored in %s", locks)
     for line in concerns:

@@ -35,6 +35,7 @@ from support.servers import LEAST_PRIVILEGES, hidden_shards, socket_path
 from support.started.fault_proxy import FaultProxy
 from support.started.fleets import ClusterFleet, SentinelFleet
 from support.unit.alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
+from support.unit.progress_bar import progress_bar, stored  # noqa: F401
 
 #: What must be over soon there is the subject.
 ABOUT_LATE_SERVERS = ("test_failovers", "test_topologies")

@@ -226,7 +226,7 @@ SENT = {
 AWAITED = {
     "link": lambda buy, other: buy.apply_async(ORDER, link=other),
     "chain": lambda buy, other: chain(buy.si(*ORDER), other).delay(),
-    "chord": lambda buy, other: chord([buy.si(*ORDER)], other).delay(),
+    "chain in a chord": lambda buy, other: chord([buy.si(*ORDER) | other], other.clone()).delay(),
 }
 
 

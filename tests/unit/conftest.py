@@ -16,6 +16,7 @@ from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from support.fake_clock import FakeClock
 from support.unit.absent_store import AbsentStore
 from support.unit.alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
+from support.unit.progress_bar import progress_bar, stored  # noqa: F401
 
 #: What no test of this folder does: whose method it is, its name, and what it does.
 IO = [

@@ -105,6 +105,7 @@ def settings(redis_server: Any, lock_server: Any) -> dict[str, Any]:
             "support.tasks.scope_tasks",
             "support.tasks.ported_tasks",
             "support.tasks.rerun_tasks",
+            "support.tasks.idiom_tasks",
         ],
     }
 

@@ -26,8 +26,13 @@ REPEATS = {
     "chord's body": (lambda call, other: chord([other], call).delay(), "own id"),
     "link": (lambda call, other: call.apply_async(link=other), "skipped"),
     "first step": (lambda call, other: chain(call, other).delay(), "skipped"),
-    "chord's header": (lambda call, other: chord([call], other).delay(), "skipped"),
+    "chord's header": (lambda call, other: chord([call], plain(call)).delay(), "skipped"),
 }
+
+
+def plain(call):
+    """A task without a key."""
+    return call.app.tasks["celery.accumulate"].s()
 
 
 @pytest.fixture(scope="module")
@@ -77,6 +82,22 @@ def test_a_repeat_of_a_success(shop, scope, how, label):
     assert (repeat.get(timeout=DEADLINE), repeat.state) == (ticket, "SUCCESS")
     has_first_id = (answer, scope) == ("first id", "one_in_total")
     assert (repeat.id == first.id) == repeat.is_duplicate == has_first_id
+
+
+@pytest.mark.parametrize("scope", ["one_in_total", "one_running"])
+def test_a_batch_that_is_sent_again_finishes_once(shop, scope, label):
+    task = shop.tasks[scope]
+    tickets = [task.delay(f"{label} {number}").get(timeout=DEADLINE) for number in range(2)]
+
+    def send_batch():
+        members = [task.si(f"{label} {number}") for number in (0, 1, 2, 1)]
+        return chord(members, shop.tasks["summary"].s(label)).delay().get(timeout=DEADLINE)
+
+    summary = send_batch()
+
+    tickets.append(task.delay(f"{label} 2").get(timeout=DEADLINE))
+    assert summary["tickets"] == [*tickets, tickets[1]]
+    assert send_batch() == summary
 
 
 def test_a_failure_runs_again_and_a_retry_keeps_its_id(shop, label):

@@ -7,12 +7,13 @@ only a request sees the endings in the main process. Without the header, the wra
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from celery.exceptions import Ignore
 
 from ...body.started import defer_started, store_started
+from ...body.stored_states import update_state
 from ...errors import LeaseLostError
 from ...options.lock_options import is_enabled
 from .steps import start_step
@@ -35,6 +36,7 @@ def wrap(task_class: Any) -> None:
         is_plain = not hasattr(task_class, "_singleton_options")
         if is_plain:  # or a copy that is dropped would leave STARTED in place of the step's result
             defer_started(task_class)
+            task_class.update_state = _keeping_outcomes(_unwrapped(task_class, "update_state"))
         before_start = _unwrapped(task_class, "before_start")
         task_class.before_start = _starting_steps(before_start, task_class if is_plain else None)
         start_strategy = _unwrapped(task_class, "start_strategy")
@@ -70,6 +72,14 @@ def _starting_steps(before_start: Callable[..., Any], plain_class: Any) -> Calla
         return before_start(task, *args, **kwargs)
 
     return start
+
+
+def _keeping_outcomes(store: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(store)
+    def update(task: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return update_state(task, partial(store, task), *args, **kwargs)
+
+    return update
 
 
 def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Callable[..., Any]:

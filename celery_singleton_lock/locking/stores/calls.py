@@ -38,6 +38,8 @@ class QueuedCall(Claimant):
         unfit_holder: The task id of a run with the lock's key that will not do.
         unfit_twin: Likewise with the call's key.
         window: If given, the store first looks for a success that covers the call, and names that.
+        follows_revoked: Whether a run that it was refused for has been revoked, but could not be
+            moved out of the way. Only the caller reads this.
     """
 
     own_key = ""
@@ -46,6 +48,7 @@ class QueuedCall(Claimant):
     unfit_holder = ""
     unfit_twin = ""
     window: Window | None = None
+    follows_revoked = False
 
     def possible_keys(self, key: str) -> list[str]:
         """The keys that ``reserve(key, …)`` may take for this call. If none, do not ask it."""

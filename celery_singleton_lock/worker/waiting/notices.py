@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from ...app.checks import only_warning
 from ...app.events import emit, log_fields
 from ...escaping import get_logger, task_id_str
 from ...signals import lock_refused
@@ -21,6 +22,7 @@ _PRIORITIES = StateKey[dict[str, list[Any]]](dict)
 _HAS_WARNED_OF_PRIORITY = StateKey(bool)
 
 
+@only_warning("warn_of_priority")
 def warn_of_priority(app: Any, task_name: str, message: Any) -> None:
     """Warn once for each task that a message has to wait, and that its priority is ignored.
 

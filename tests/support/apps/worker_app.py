@@ -510,6 +510,11 @@ def open_gate(*labels: str) -> None:
         _client(os.getpid()).set(_gate(label), "open", ex=KEPT_FOR)
 
 
+def close_gate(label: str) -> None:
+    """Hold the next bodies of this label again."""
+    _client(os.getpid()).delete(_gate(label))
+
+
 def _wait_at_gate(label: str, seconds: float = LONGEST_HOLD) -> None:
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline and not _client(os.getpid()).exists(_gate(label)):

@@ -18,10 +18,15 @@ def work(self, key, payload=None):
     return f"ticket {uuid4()}"
 
 
+def summarise(self, tickets, key):
+    return {"tickets": tickets, "number": str(uuid4())}
+
+
 def define(app):
     options = {"base": SingletonTask, "bind": True, "shared": False, "lock_idempotency_key": "key"}
     for scope in "one_in_total", "one_running":
         app.task(name=scope, lock_scope=scope, lazy=False, **options)(work)
+    app.task(name="summary", lazy=False, **options)(summarise)
     app.task(name="without results", lock_scope="one_running", ignore_result=True, **options)(work)
 
 

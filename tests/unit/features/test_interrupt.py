@@ -333,6 +333,33 @@ def test_a_continuation_runs_unless_a_newer_call_has_come(
     render.hands.close()
 
 
+@pytest.mark.usefixtures("progress_bar")
+@pytest.mark.parametrize("options", [{}, {"lock_scope": "workflow"}], ids=["task", "workflow"])
+def test_a_progress_bar_does_not_overwrite_an_interrupt(render, stored):
+    first = render.call(1)
+
+    render.run(first, render.meanwhile(lambda: render.call(2)))
+
+    assert stored(first.id) == [states.REVOKED]
+
+
+@pytest.mark.usefixtures("progress_bar")
+@pytest.mark.parametrize("options", [{"lock_scope": "workflow"}], ids=["workflow"])
+def test_nor_that_of_a_plain_step(app, render, stored):
+    @app.task(name="step", shared=False, lazy=False)
+    def step(): ...
+
+    wrap(type(step))  # as a worker does
+    render.run(render.call(1), lambda: step.delay() and None)
+    message = render.hands.receive()
+    render.call(2)
+
+    request = {**message.headers, "delivery_info": {}, "headers": message.headers}
+    build_tracer(step.name, step, app=app)(request["id"], (), {}, request)
+
+    assert stored(request["id"]) == [states.REVOKED]
+
+
 @pytest.mark.parametrize("options", [{"lock_debounce": 5}], ids=["debounced"])
 def test_a_debounced_continuation_is_as_old_as_the_call_that_it_continues(render):
     first = render.call(1, countdown=0)

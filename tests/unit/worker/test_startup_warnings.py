@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import celery
 import pytest
@@ -14,6 +16,7 @@ from kombu import Exchange, Queue
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.schedules import DAY, beat_intervals
+from celery_singleton_lock.worker import startup_warnings
 from celery_singleton_lock.worker.startup_warnings import warnings_on_tasks
 
 
@@ -56,6 +59,37 @@ def test_a_worker_warns_of_debounced_tasks_if_rabbitmq_delays_their_calls(app, k
 
     is_held_back = (kind, exchange) == ("quorum", "topic") and celery.VERSION >= (5, 5)
     assert ["shop.index are not debounced" in line for line in lines] == [True] * is_held_back
+
+
+CHECKS = [
+    name
+    for name in vars(startup_warnings)
+    if re.match("_?warn(ings_on|_of)_", name)
+    and name not in ("warnings_on_tasks", "warnings_on_setup")
+]
+
+
+@pytest.mark.parametrize("broker", ["redis", "amqp"])
+@pytest.mark.parametrize("check", CHECKS)
+def test_a_check_that_fails_costs_only_its_own_warnings(app, broker, check, monkeypatch, caplog):
+    app.conf.broker_url = f"{broker}://localhost:1"
+    add(app, "shop.count", base=type("Both", (SingletonTask, Batches), {}), lock_sleep=1)
+    worker = SimpleNamespace(
+        app=app, pool_cls=prefork.TaskPool, time_limit=None, soft_time_limit=None
+    )
+
+    def all_lines():
+        return {*warnings_on_tasks(worker), *startup_warnings.warnings_on_setup(worker)}
+
+    monkeypatch.setattr(startup_warnings, check, Mock(return_value=[]))
+    others = all_lines()
+    failing = Mock(side_effect=RecursionError("a secret"))
+    monkeypatch.setattr(startup_warnings, check, failing)
+
+    assert all_lines() == others != set()
+    logged = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert sum("failed with RecursionError" in line for line in logged) == failing.call_count
+    assert "secret" not in str(logged)
 
 
 def test_a_worker_warns_of_tasks_with_a_custom_strategy(app):

@@ -104,6 +104,10 @@ class Deferred(Document, defer_build=True):
     pass
 
 
+class Unbuildable(BaseModel, defer_build=True):
+    app: Celery
+
+
 @dataclass
 class Labels:
     tags: frozenset[str]
@@ -132,12 +136,17 @@ def model(annotation, default=...):
         (model(Annotated[set[str], PlainSerializer(sorted)]), None),
         (model(set[str], Field(exclude=True)), None),
         (model(dict, {"type": "set"}), None),
+        (model(dict, Field(examples=[{"type": "set"}])), None),
+        (BaseModel | dict, None),
+        (BaseModel | Document, "tags"),
+        (model(BaseModel), None),
+        (Unbuildable | Document, "tags"),
         (model(list[str]), None),
         (set[str], None),  # we sort that ourselves
         ("Unknown", None),
     ],
 )
-def test_a_model_with_an_unsorted_set_gets_a_warning(annotation, field):
+def test_a_model_with_an_unsorted_set_gets_a_warning(annotation, field, caplog):
     def body(doc): ...
 
     body.__annotations__["doc"] = annotation
@@ -145,6 +154,7 @@ def test_a_model_with_an_unsorted_set_gets_a_warning(annotation, field):
     define(app, body)
 
     assert re.findall(r"between processes: (.*?)\. ", str(said(app))) == ([field] if field else [])
+    assert "failed with" not in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from ....errors import Holder
 from ..base import (
     NEWEST_LIVES,
     NO_HOLDER,
+    UNSTORED,
     Acquisition,
     Attempt,
     Generation,
@@ -196,6 +197,7 @@ class Acquirer:
             is_kept=held.is_kept,
             is_holder_queued=held.is_kept and held.hold > 0,
             is_same_call=is_same_call(claimant.call, held.call),
+            is_stored=not held.call.startswith(UNSTORED),
         )
         return self._lines.join(request, answer)
 

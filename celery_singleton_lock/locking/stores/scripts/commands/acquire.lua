@@ -59,7 +59,7 @@
 --            free_in_ms     ms until the lock may be free
 --            kept_for       what the lock is kept for: see state.lua
 --            kept_since_us  since when it is kept for a run in its queue
---            holder_call    if it is kept: the digest of the holder's call
+--            holder_call    the digest of the holder's call
 --            is_same_call   the holder is the same call
 --            pause          what paused_by() returns
 --            rate, now_us   if only a rate keeps the run from the lock: that rate, and the time
@@ -219,7 +219,7 @@ if not is_for_us then
   return refuse(entry, {
     free_in_ms = redis.call("PTTL", entry.key == lock and lock or seats().next_to_expire()),
     kept_for = entry.kept_for, kept_since_us = kept_since(entry),
-    holder_call = entry.kept_for and (entry.call or ""),
+    holder_call = entry.call,
   })
 end
 
