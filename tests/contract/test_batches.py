@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import Mock, patch
 
+import celery
 import pytest
 from celery import chain, chord, group
 
@@ -98,6 +99,8 @@ SHAPES = {
 def test_a_repeat_is_skipped_with_one_warning_if_the_callback_could_run_twice(
     new_office, caplog, name, remedy, shape
 ):
+    if remedy and shape == "chain" and celery.VERSION < (5, 6):
+        pytest.skip("Celery's cache backend cannot fail a chord whose callback is a chain")
     office = new_office()
     for order in "ab":
         office.buy.delay("gig", order)

@@ -24,6 +24,8 @@ from support.waiting import DEADLINE, wait_until
 pytestmark = pytest.mark.by_version
 
 FILE = "the file"
+#: Whether the Redis backend wakes only one result object for each task id.
+WAKES_ONE = celery.VERSION < (5, 7)
 
 
 class Callers:
@@ -132,7 +134,10 @@ def as_set(callers):
 
 def get_of_a_set(callers):
     callers.finish()
-    return as_set(callers).get(timeout=DEADLINE)
+    try:
+        return as_set(callers).get(timeout=2 if WAKES_ONE else DEADLINE)  # all results are stored
+    except celery.exceptions.TimeoutError:
+        return "timeout"
 
 
 def join_of_a_set(callers):
@@ -167,8 +172,8 @@ SHARING = {
     forget: {"other": "PENDING"},
     revoke: {"other": "REVOKED"},
     terminate: {"other": "REVOKED"},
-    get_of_a_set: {"own": [None, FILE]},
-    then: {"own": ["own"]} if celery.VERSION < (5, 7) else {},
+    get_of_a_set: {"own": "timeout" if WAKES_ONE else [None, FILE]},
+    then: {"own": ["own"]} if WAKES_ONE else {},
 }
 #: Likewise, if it had succeeded before the second caller came.
 REPEATING = {
@@ -178,7 +183,7 @@ REPEATING = {
     revoke: {"own": "SUCCESS"},
     terminate: {"own": "SUCCESS"},
     revoke_of_a_set: {"own": "SUCCESS"},
-    get_of_a_set: {"own": [None, FILE]},
+    get_of_a_set: SHARING[get_of_a_set],
 }
 
 
