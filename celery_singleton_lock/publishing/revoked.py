@@ -30,10 +30,10 @@ from ..state import StateKey
 #: Seconds after a revoke from which a call with that id is a new one, as in Celery. Until then it
 #: may be a retry, or a later step of a chain.
 REUSABLE_AFTER = 3 * 3600
-#: Seconds after which a process reads the record again, so that a storm of duplicates seldom does.
-READ_AGAIN_AFTER = 0.05
 #: Seconds after which a worker has surely recorded a revoke, unless it cannot.
 RECORDED_WITHIN = 5.0
+#: Seconds after which a process reads the record again, so that a storm of duplicates seldom does.
+READ_AGAIN_AFTER = 0.05
 #: How many of the newest revokes it reads at once.
 MOST_READ = 100
 #: How many ids it notes, and how many answers of the store it keeps. Celery's workers have as many.
