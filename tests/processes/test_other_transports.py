@@ -94,13 +94,15 @@ def new_scene(tmp_path):
         scenes.append(Scene(broker, tmp_path, *args, **kwargs))
         return scenes[-1]
 
-    yield new_scene
-    for scene in scenes:
-        channel = scene.hands.task_consumer.channel
-        channel.do_restore = False
-        channel.state.clear()  # the filesystem transport has one for the whole process
-        scene.hands.close()
-    pools.reset()
+    # reset() closes all pools of the process, so hide those of apps that other tests share.
+    with patch.dict(pools.connections, clear=True), patch.dict(pools.producers, clear=True):
+        yield new_scene
+        for scene in scenes:
+            channel = scene.hands.task_consumer.channel
+            channel.do_restore = False
+            channel.state.clear()  # the filesystem transport has one for the whole process
+            scene.hands.close()
+        pools.reset()
 
 
 @pytest.mark.parametrize("route", ROUTES)
