@@ -21,6 +21,7 @@ from pytest_celery import (
 )
 from redis import Connection
 
+from celery_singleton_lock.publishing import revoked
 from ports import ReservedPort
 from redis_program import RedisServerNotFound, server_binary
 from redis_server import RedisServer
@@ -244,6 +245,12 @@ def _allow_more_open_files() -> None:
     wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(OPEN_FILES, hard)
     if 0 < soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+@pytest.fixture(autouse=True)
+def _no_revokes_of_other_tests() -> None:
+    """A process notes its revokes for all apps, and asks the store more just after one."""
+    revoked._sent = revoked._Sent()
 
 
 @pytest.fixture(scope="session", autouse=True)

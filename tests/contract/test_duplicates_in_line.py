@@ -265,4 +265,4 @@ def test_a_store_that_knows_only_plain_claimants_works_as_before(office):
         results = [office.buy.delay("gig", order) for order in ("Ann's", "Bob's") * 2]
 
     assert [result.is_duplicate for result in results] == [False, False, True, False]
-    assert asked == ["reserve"] * 4
+    assert asked == ["reserve"] * 3 + ["run_operations", "reserve"], "the duplicate reads revokes"

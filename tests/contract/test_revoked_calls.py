@@ -39,7 +39,6 @@ def clock(monkeypatch):
     """The monotonic clock by which a process reads the record again. It stands still."""
     clock = SimpleNamespace(now=0.0, time=revoked.time.time, monotonic=lambda: clock.now)
     monkeypatch.setattr(revoked, "time", clock)
-    monkeypatch.setattr(revoked, "_sent", revoked._Sent())
     return clock
 
 

@@ -348,7 +348,7 @@ class ScopeMachine(RuleBasedStateMachine):
     def _is_leaving(self):
         """Whether the lock is had by a run whose result is there: then a call counts (R5)."""
         has_begun = self.is_lifetime and self.lock is not None and self.lock.run is not None
-        return has_begun and self.fleet.is_finished(self.lock.task_id)
+        return has_begun and self.fleet.has_body_ended(self.lock.task_id)
 
     def _is_a_duplicate(self, result, published):
         assert published == []

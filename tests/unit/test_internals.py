@@ -129,7 +129,7 @@ def test_the_table_has_each_private_name_that_the_internals_module_uses():
         (
             SingletonTask,
             Task,
-            {"apply", "apply_async", "retry", "replace", "AsyncResult", "Request"},
+            {"apply", "apply_async", "retry", "replace", "update_state", "AsyncResult", "Request"},
         ),
         (SingletonRequest, Request, set()),
         (BaseRequest, Request, set()),

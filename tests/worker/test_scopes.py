@@ -17,6 +17,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant
 from celery_singleton_lock.locking.stores.redis import RENEW
 from celery_singleton_lock.messages.headers import RESERVED
+from celery_singleton_lock.publishing import revoked
 from celery_singleton_lock.publishing.reservations import reserved_key
 from redis_server import RedisServer
 from support.apps.worker_app import LOCK_KEYS, open_gate
@@ -468,12 +469,16 @@ def test_a_reservation_adds_one_round_trip_to_the_publish_and_none_to_the_run(
     assert [command.words[0] for command in tap.commands] == ["EVALSHA"] * 3
 
 
-def test_a_duplicate_costs_one_round_trip_and_leaves_no_message(tapped, new_app, history, label):
+def test_a_duplicate_costs_one_round_trip_and_leaves_no_message(
+    tapped, new_app, history, label, monkeypatch
+):
     worker, server, url = tapped
     app = new_app(singleton_store_url=url)
     task, send = bound_to(app, hold_once, lock_ttl=300.0), {"queue": worker.worker_queue}
     first = task.apply_async((label,), **send)
     history.wait_for_starts(label)
+    monkeypatch.setattr(revoked, "READ_AGAIN_AFTER", DEADLINE)
+    task.apply_async((label,), **send)  # the first of a storm also reads the record of revokes
 
     with wiretap(server) as tap:
         duplicates = [task.apply_async((label,), **send) for _ in range(30)]

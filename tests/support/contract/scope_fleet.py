@@ -260,6 +260,10 @@ class Fleet:
         """Whether its outcome is stored."""
         return reservations.is_finished(self.task, task_id)
 
+    def has_body_ended(self, task_id: str) -> bool:
+        """Likewise, but the REVOKED of a discarded copy says nothing of the one that is running."""
+        return reservations.has_body_ended(self.task, task_id)
+
     def has_succeeded(self, run: Run) -> bool:
         """Whether SUCCESS is, and not of a message that came before this one: a retry's, say."""
         meta = self.task.backend.get_task_meta(run.task_id, cache=False)
