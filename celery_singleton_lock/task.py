@@ -44,7 +44,13 @@ from .messages.headers import next_headers
 from .options.lock_options import LockOptions, is_enabled
 from .options.names import DEDUPLICATING_SCOPES
 from .options.policies import Conflict
-from .publishing.calls import arguments_as_sent, check_arguments, check_options, make_call
+from .publishing.calls import (
+    arguments_as_sent,
+    check_arguments,
+    check_options,
+    eager_arguments,
+    make_call,
+)
 from .publishing.in_tests import TIMETABLE
 from .publishing.reservations import needs_no_key, publish, with_message_id
 from .task_setup import NotABase, ensure_bound, set_up_consumer, set_up_task
@@ -75,8 +81,9 @@ class SingletonTask(CeleryTask):
     """
 
     #: The arguments that identify the lock: one name, several names, or a callable that receives
-    #: the task's arguments (without ``self``) and returns one value or a tuple. In a class body,
-    #: wrap a function in ``staticmethod()``. Default: all arguments.
+    #: the task's arguments (without ``self``) and returns one value or a tuple. ``"order.sku"``
+    #: names a field of a dict or a model. In a class body, wrap a function in ``staticmethod()``.
+    #: Default: all arguments.
     lock_args: ClassVar[str | Sequence[str] | Callable[..., Any] | None] = None
     #: The message headers that are part of the lock key too, such as ``"_schema_name"`` for a
     #: tenant: one name or several. Default: ``singleton_lock_headers``, or none.
@@ -291,11 +298,13 @@ class SingletonTask(CeleryTask):
 
         Raises:
             ConfigurationError: You passed a lock option, which cannot be set for a single call.
+            KeyDerivationError: The task names a field of an object that could not be sent.
         """
         options = {**_without_none(logfile=logfile, loglevel=loglevel, headers=headers), **options}
         given = _without_none(
             link=link, link_error=link_error, task_id=task_id, retries=retries, throw=throw
         )
+        args, kwargs = eager_arguments(self, args, kwargs, options.get("serializer"))
         timetable = TIMETABLE.get(self.app)  # in a user's tests, it delays calls until they are due
         # Reading the property raises if the task's own options are wrong, so it comes first.
         if self._singleton_declared_options and options:

@@ -49,7 +49,8 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
       celery -A shop singleton holder shop.report --args '["May"]'
 
     TASK can also be a task's lock_name, or the name of a manual lock. You can omit arguments
-    that are not part of the lock key (see lock_args).
+    that are not part of the lock key (see lock_args). For a field, pass its value, or name it
+    as in order.sku=tv.
 
     Exits with 1 if the lock is free.
     """  # noqa: D301 - click wants that character

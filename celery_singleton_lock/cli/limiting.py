@@ -136,14 +136,15 @@ def _refuse_ambiguous_number(app: Any, lock_name: str, word: str) -> None:
     for task in TaskPauses(app).tasks_with_lock_name(lock_name):
         if task.lock_args == ():
             continue  # no argument selects a lock
-        name = (
-            task.lock_args[0] if isinstance(task.lock_args, tuple) else first_name(task.signature)
+        names = (
+            task.lock_args if isinstance(task.lock_args, tuple) else [first_name(task.signature)]
         )
-        if name:
+        if names[0]:
+            arguments = " ".join([f"{names[0]}={word}", *(f"{name}=VALUE" for name in names[1:])])
             raise click.UsageError(
                 with_details(
                     f"{word} could be either the new limit or an argument of {task.task_name}",
-                    f"To set the rate of one lock, pass {name}={word}",
+                    f"To set the rate of one lock, pass {arguments}",
                     "To set both the limit and the rate of the whole task, pass "
                     f"{shlex.quote(f'{lock_name}:*')} {word}",
                 )

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import deepcopy
 from inspect import Parameter
 from typing import Any, NamedTuple
 
@@ -75,6 +76,17 @@ class _Call(NamedTuple):
     #: Whether an argument is not what JSON makes of it, such as "42" for 42.
     is_guess: bool = False
 
+    @property
+    def fields(self) -> list[str]:
+        """The names such as ``order.sku`` in the task's options. They count as keywords here."""
+        return self.task._singleton_declared_options.fields if self.task else []
+
+    @property
+    def accepted(self) -> str:
+        """The names that the user can pass, for an error message."""
+        parameters = self.task._singleton_declared_options.signature.parameters
+        return ", ".join([*parameters, *self.fields]) or "no arguments"
+
 
 def call_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options that describe a call. The functions below read them from click's context."""
@@ -123,10 +135,10 @@ def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str |
     call, found = _pick_call(ctx, _calls(ctx, typed, arguments, any_part=False))
     for word in (argument for argument in arguments if argument in call.args and call.task):
         name, is_named, _ = word.partition("=")
-        if is_named and name.isidentifier():  # probably a misspelt name, and so the wrong lock
-            names = ", ".join(call.task._singleton_declared_options.signature.parameters)
-            advice = f"If {word} is a value, pass it with --args"
-            raise click.UsageError(escape(f"{call.task.name} takes {names}, not {name}. {advice}"))
+        parameter = name.partition(".")[0] if call.fields else name
+        if is_named and parameter.isidentifier():  # probably misspelt, and so the wrong lock
+            fact = f"{call.task.name} takes {call.accepted}, not {name}"
+            raise click.UsageError(escape(f"{fact}. If {word} is a value, pass it with --args"))
     return found.key
 
 
@@ -168,12 +180,12 @@ def _with_arguments(call: _Call, arguments: Sequence[str]) -> Iterator[_Call]:
     positional = []
     named = {}
     parameters = call.task._singleton_declared_options.signature.parameters if call.task else {}
-    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+    takes_any = _takes_any_keyword(parameters)
     for argument in arguments:
         name, is_named, value = argument.partition("=")
         name = name.strip()
         is_extra_keyword = takes_any and name.isidentifier()
-        is_accepted = name in parameters or is_extra_keyword
+        is_accepted = name in parameters or name in call.fields or is_extra_keyword
         if is_named and is_accepted:
             named[name] = value.strip()
         else:
@@ -215,7 +227,12 @@ def _likelihood(call: _Call, status: LockSnapshot) -> tuple[bool, ...]:
 
 
 def _shown(call: _Call) -> str:
-    return ", ".join(map(repr, [*call.args, *call.kwargs.values()]))
+    """The arguments of a call. Several keep their names, or they would be pasted out of order."""
+    values = [*call.args, *call.kwargs.values()]
+    if len(values) == 1:
+        return repr(values[0])
+    named = [f"{name}={value!r}" for name, value in call.kwargs.items()]
+    return ", ".join([*map(repr, call.args), *named])
 
 
 def _key(call: _Call) -> str:
@@ -232,8 +249,11 @@ def _key(call: _Call) -> str:
     parameters = options.signature.parameters
     names = options.effective_lock_args
     if isinstance(names, tuple):
-        # Just as many values as lock_args has names: take them for those parameters.
-        if len(args) == len(names) and len(args) < len(parameters) and not kwargs:
+        # Just as many values as lock_args has names: take them for those, unless they are a call.
+        may_be_call = len(args) >= len(parameters)
+        if {*names} & {*call.fields}:
+            may_be_call = any(isinstance(value, dict) for value in args)
+        if len(args) == len(names) and not may_be_call and not kwargs:
             kwargs = dict(zip(names, args, strict=True))
             args = ()
         # Pass None for omitted parameters that the signature requires and the key ignores.
@@ -243,11 +263,30 @@ def _key(call: _Call) -> str:
         left_out = {*required} - {*list(parameters)[: len(args)], *kwargs, *names}
         variadic = {n for n, parameter in parameters.items() if parameter.kind in _SEVERAL}
         kwargs = {**dict.fromkeys(left_out - variadic), **kwargs}
+    if not _takes_any_keyword(parameters):  # otherwise a keyword stands for its field as it is
+        kwargs = _with_fields_inside(kwargs, call.fields)
     try:
         return _key_with_headers(task.lock(*args, **kwargs), headers)
     except (TypeError, KeyDerivationError) as error:
-        takes = ", ".join(parameters) or "no arguments"
-        raise click.UsageError(f"{error}. {task.name} takes {takes}") from error
+        raise click.UsageError(f"{error}. {task.name} takes {call.accepted}") from error
+
+
+def _takes_any_keyword(parameters: Mapping[str, Parameter]) -> bool:
+    return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+
+
+def _with_fields_inside(kwargs: dict[str, Any], fields: Sequence[str]) -> dict[str, Any]:
+    """The keywords with ``order={"sku": "tv"}`` in place of ``order.sku="tv"``."""
+    arguments = deepcopy(kwargs)
+    for name in kwargs.keys() & fields:
+        *path, field = name.split(".")
+        parent = arguments
+        for part in path:
+            if not isinstance(parent.get(part), dict):
+                parent[part] = {}
+            parent = parent[part]
+        parent[field] = arguments.pop(name)
+    return arguments
 
 
 def _key_with_headers(found: Lock, headers: dict[str, str]) -> str:

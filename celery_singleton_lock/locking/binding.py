@@ -112,6 +112,20 @@ class Parameters:
         filled_in = inspect.BoundArguments(self.signature, bound.arguments)
         return filled_in.args, filled_in.kwargs
 
+    def is_in_dicts(self, field: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        """Whether only plain dicts lead to a field such as ``order.sku``, or it is a keyword.
+
+        If so, it is found in the same place after the call has been sent.
+        """
+        if field in kwargs:
+            return True
+        value: Any = self.bind(args, kwargs).arguments
+        for name in field.split("."):
+            if type(value) is not dict or name not in value:
+                return False
+            value = value[name]
+        return True
+
     def _bind_what_fits(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> BoundCall:
         """Bind any call, even one with missing or surplus arguments: the slow path of ``bind``."""
         given = dict(zip(self._positional, args, strict=False))

@@ -143,10 +143,10 @@ def call_key(
         lock_name: The name of the lock. Tasks with the same name share their locks.
         task_name: For error messages only.
         parameters: The parameters of the body, without a bound ``self``.
-        lock_args: Which arguments count: ``None`` for all, names, or a callable that returns one
-            value, or a tuple of several. The callable gets the call's arguments with defaults
-            filled in, by position where possible. If they do not fit the signature, it gets them
-            as they are.
+        lock_args: Which arguments count: ``None`` for all, names such as ``"order"`` and
+            ``"order.sku"``, or a callable that returns one value, or a tuple of several. The
+            callable gets the call's arguments with defaults filled in, by position where possible.
+            If they do not fit the signature, it gets them as they are.
         args: Positional arguments of the call.
         kwargs: Keyword arguments of the call.
 
@@ -477,14 +477,43 @@ class _BoundArguments:
         raise KeyDerivationError(self._task_name, argument, reason)
 
     def _value_of(self, name: str) -> Any:
-        """The value that this call has for a name in ``lock_args``."""
+        """The value that this call has for a name in ``lock_args``: an argument, or its field."""
+        if "." not in name or name in self._kwargs:  # with **kwargs, a keyword can have a dot
+            return self._argument(name, listed_as=name)
+        parameter, *fields = name.split(".")
+        value = self._argument(parameter, listed_as=name)
+        for field in fields:
+            value = self._field(value, field, listed_as=name)
+        return value
+
+    def _field(self, parent: Any, field: str, listed_as: str) -> Any:
+        """A key of a mapping, or an attribute of any other object."""
+        problem = f"the {type(parent).__name__} in this call has no field {field!r}"
+        try:
+            if not isinstance(parent, Mapping):
+                return getattr(parent, field)
+            if field in parent:  # asked first, because a defaultdict would make one up
+                return parent[field]
+        except AttributeError:
+            pass
+        except Exception as error:  # noqa: BLE001 -- a property; its text may quote the value
+            problem = f"reading {field!r} raised {type_name(error)}"
+        raise KeyDerivationError(
+            self._task_name,
+            listed_as,
+            f"is listed in lock_args, but {problem}. Pass it under that name, because a field is "
+            "read as it is sent, without the defaults and aliases of a model",
+        )
+
+    def _argument(self, name: str, listed_as: str) -> Any:
+        """The argument of that name. An error names ``listed_as``, which may be its field."""
         if name in self._kwargs and self._parameters.takes_by_name(name):
             return self._kwargs[name]
         if not self._bound.fits and self._args and self._parameters.takes_by_position(name):
             # A decorator may add or consume arguments on the way to the body, and shift the others.
             raise KeyDerivationError(
                 self._task_name,
-                name,
+                listed_as,
                 "is listed in lock_args, but the call does not match the task's signature, so the "
                 "argument's position is unknown. Pass it by keyword, or use a callable as "
                 "lock_args",
@@ -496,7 +525,7 @@ class _BoundArguments:
         if name in captured:
             return captured[name]
         raise KeyDerivationError(
-            self._task_name, name, "is listed in lock_args, but is missing from the call"
+            self._task_name, listed_as, "is listed in lock_args, but is missing from the call"
         )
 
     def _call_lock_args(self, lock_args: Callable[..., Any]) -> tuple[Any, ...]:

@@ -51,14 +51,18 @@ def read_duration(text: str) -> float | None:
 
 
 @lru_cache(maxsize=256)  # to warn only once, although a callable may return it for each call
-def warn_of_thousands(text: str) -> None:
-    """Warn of a number such as 5.000, with which much of Europe means 5000."""
-    if found := _LIKE_THOUSANDS.search(text):
+def warn_of_thousands(*texts: str) -> None:
+    """Warn of a number such as 5.000, with which much of Europe means 5000.
+
+    ``texts`` are all parts of one value, so that pasting the correction loses none of them.
+    """
+    written = repr(texts[0] if len(texts) == 1 else texts)
+    if found := _LIKE_THOUSANDS.search(written):
         logger.warning(
-            "The dot in %r is a decimal point, so that is %g. If you mean thousands, write %r",
-            text,
+            "The dot in %s is a decimal point, so that is %g. If you mean thousands, write %s",
+            written,
             float(found[0]),
-            _LIKE_THOUSANDS.sub(r"\1\2", text),
+            _LIKE_THOUSANDS.sub(r"\1\2", written),
         )
 
 
@@ -104,13 +108,19 @@ def parse_rates(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Ra
     if len(several) > 1 and not all(isinstance(item, (str, Rate)) for item in several):
         # (100, 60) surely does not mean 100 a second and 60 a second.
         raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {short_repr(value)}")
+    if any(isinstance(item, str) for item in several):
+        warn_of_thousands(*(item if isinstance(item, str) else _spelled(item) for item in several))
     rates = {_parse_rate(item, origin) for item in several}
     return tuple(sorted(rates, key=lambda rate: (rate.period, rate.starts)))
 
 
+def _spelled(rate: Rate) -> str:
+    return f"{rate.starts}/{rate.period:f}s"
+
+
 def _parse_rate(value: Any, origin: str) -> Rate:
     """One rate. As in Celery's ``rate_limit``, a number without a period is for one second."""
-    text = f"{value.starts}/{value.period:f}s" if isinstance(value, Rate) else value
+    text = _spelled(value) if isinstance(value, Rate) else value
     if type(text) is int:  # str() refuses a huge one
         text = short_repr(text)
     if isinstance(text, (int, float)):
@@ -118,8 +128,6 @@ def _parse_rate(value: Any, origin: str) -> Rate:
     found = _RATE.fullmatch(strip_quotes(text)) if isinstance(text, str) else None
     if not found or math.isnan(unit := _unit(found[3] or "s")):
         raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {short_repr(value)}")
-    if isinstance(value, str):
-        warn_of_thousands(value)
     starts = float(found[1])
     period = float(found[2] or 1) * unit
     if 0 < starts < 1:  # "0.5/s" is a start every two seconds

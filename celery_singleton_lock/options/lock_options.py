@@ -199,6 +199,19 @@ class LockOptions:
         """What chooses the arguments of the lock key: ``lock_args``, else the idempotency key."""
         return self.lock_idempotency_key if self.lock_args is None else self.lock_args
 
+    @cached_property
+    def fields(self) -> list[str]:
+        """The names in ``lock_args`` and the idempotency key that have a dot, as ``order.sku``."""
+        chosen = self.lock_args, self.lock_idempotency_key
+        names = [name for names in chosen if isinstance(names, tuple) for name in names]
+        return [name for name in names if "." in name]
+
+    @property
+    def has_callables(self) -> bool:
+        """Whether the user's code gets the arguments, to choose a key, a limit or a rate."""
+        chosen = self.lock_args, self.lock_idempotency_key, self.lock_limit, self.lock_rate
+        return any(map(callable, chosen))
+
     def idempotency_digest(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """The :meth:`call_digest` of a task with an idempotency key.
 

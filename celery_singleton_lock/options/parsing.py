@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
@@ -73,6 +73,11 @@ _IDEMPOTENCY_DEFAULTS = {
 }
 #: Manual locks whose options are remembered, before all are forgotten.
 MOST_NAMES = 1000
+
+#: A parameter, or a field inside it: ``order``, ``order.item.sku``, ``headers.Idempotency-Key``.
+_NAME = re.compile(r"\w+(?:\.[\w@$-]+)*")
+#: A field as a callable would read it: the ``["sku"]`` of ``order["sku"]``.
+_SUBSCRIPT = re.compile(r"""(?<=[\w\]])\[['"]?([\w@$-]+)['"]?]""")
 
 #: Headers that Celery writes, beside those that are attributes of its request class.
 _CELERY_HEADERS = ("lang", "task", "argsrepr", "kwargsrepr", "compression")
@@ -364,11 +369,11 @@ class _Reader:
         names = tuple(names)
         takes_any = any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values())
         for name in names:
-            if name not in signature.parameters and not takes_any:
+            if not _is_argument_or_field(name, signature) and not takes_any:
                 raise ConfigurationError(
                     f"{origin} names {short_repr(name)}, but the task takes "
                     f"{', '.join(signature.parameters) or 'no arguments'}"
-                    + _several_names(option, name, signature)
+                    + _corrected_names(option, names, signature)
                 )
         return names
 
@@ -449,13 +454,23 @@ def _parse_header_names(value: Any, origin: str) -> tuple[str, ...]:
     return tuple(names)
 
 
-def _several_names(option: str, text: str, signature: inspect.Signature) -> str:
-    """The end of an error message that corrects ``"a, b"`` to ``("a", "b")``.
+def _is_argument_or_field(name: str, signature: inspect.Signature) -> bool:
+    """Whether ``name`` is a parameter, or a field of one. Only a call shows if that exists."""
+    if name in signature.parameters:
+        return True
+    parameter, _, _ = name.partition(".")
+    return parameter in signature.parameters and bool(_NAME.fullmatch(name))
 
-    Empty unless all words in ``text`` are parameters of the task.
+
+def _corrected_names(option: str, texts: Sequence[str], signature: inspect.Signature) -> str:
+    """The end of an error message that corrects ``"a, b"`` or ``["a", " b"]`` to ``("a", "b")``.
+
+    People paste it, and a key that has lost a part makes different calls equal. So it has the whole
+    value, and is empty unless every part is understood.
     """
-    names = re.findall(r"\w+", text)
-    if not names or not all(name in signature.parameters for name in names):
+    found = [_NAME.findall(_SUBSCRIPT.sub(r".\1", text)) for text in texts]
+    names = [name for names in found for name in names]
+    if not all(found) or not all(_is_argument_or_field(name, signature) for name in names):
         return ""
     spelled = ", ".join(f'"{name}"' for name in names)
     return f". Use {option}={spelled if len(names) == 1 else f'({spelled})'}"
@@ -484,7 +499,9 @@ def _check_every_argument_counts(
     if callable(lock_args):
         left_out = "some arguments (lock_args is a callable)"
     else:
-        left_out = ", ".join(name for name in signature.parameters if name not in lock_args)
+        partly = {name.partition(".")[0] for name in lock_args}
+        unnamed = [name for name in signature.parameters if name not in lock_args]
+        left_out = ", ".join(f"the rest of {name}" if name in partly else name for name in unnamed)
     if left_out:
         raise ConfigurationError(
             f"The lock of task {task_name} leaves out {left_out}, so different calls share one "

@@ -76,14 +76,56 @@ def check_arguments(task: Any, args: Any, kwargs: Any) -> None:
 
 
 def arguments_as_sent(task: Any, args: Any, kwargs: Any, serializer: str | None = None) -> Any:
-    """The arguments of a call as its worker gets them, as far as the lock key needs that."""
+    """The arguments of a call as its worker gets them, as far as the lock key needs that.
+
+    Raises:
+        KeyDerivationError: The task names a field of an object that cannot be sent.
+    """
     serializer = serializer or task.serializer or task.app.conf.task_serializer
     if serializer != "pickle":
         args, kwargs = plain_arguments(task, args, kwargs)
     options = task._singleton_declared_options
     if options is None:
         return args, kwargs
-    has_callable = callable(options.lock_args) or callable(options.lock_idempotency_key)
-    if not has_callable and not options.terms_per_call:
+    # Sending can move a field: JSON makes a list of a named tuple, and "1" of the key 1.
+    unsure = [
+        name for name in options.fields if not options.parameters.is_in_dicts(name, args, kwargs)
+    ]
+    if not unsure and not options.has_callables:
         return args, kwargs  # they have the same lock key before and after they are sent
-    return as_received(args, kwargs, serializer)
+    try:
+        return as_received(args, kwargs, serializer)
+    except Exception:  # noqa: BLE001 -- Celery gets the same error, and raises it to the caller
+        if not unsure:
+            return args, kwargs
+    # Its attribute could give another lock than its sent form does, as a UUID and its text do.
+    raise KeyDerivationError(
+        task.name,
+        unsure[0],
+        f"is read as it is sent, but the serializer {serializer} cannot send this call. Pass plain "
+        'data, such as model_dump(mode="json") of a pydantic model',
+    )
+
+
+def eager_arguments(task: Any, args: Any, kwargs: Any, serializer: str | None) -> Any:
+    """The arguments with which ``apply()`` gets the lock that ``delay()`` would.
+
+    A model becomes the data that is sent, from which Celery builds it again for the task.
+    """
+    options = task._singleton_options
+    serializer = serializer or task.serializer
+    if options is None or serializer == "pickle":
+        return args, kwargs
+    if options.fields:
+        return arguments_as_sent(task, args or (), kwargs or {}, serializer)
+    sent_args, sent_kwargs = plain_arguments(task, args, kwargs)
+    has_models = sent_args is not args or sent_kwargs is not kwargs
+    if has_models and options.has_callables:
+        call = sent_args or (), sent_kwargs or {}
+        try:
+            Call.of(options, *call, headers=None)
+            if options.terms_per_call:
+                options.terms_per_call.call_terms(options, *call)
+        except Exception:  # noqa: BLE001 -- the user's callable expects the model, so it gets that
+            return args, kwargs
+    return sent_args, sent_kwargs

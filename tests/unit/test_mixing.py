@@ -379,17 +379,9 @@ def test_a_model_and_its_data_are_one_call(order_task):
         order_task.delay(Order(sku="anvil")).get()
 
 
-@pytest.mark.parametrize(
-    "call",
-    [
-        lambda task, order: task.apply_async((order,), serializer="pickle"),
-        lambda task, order: task.apply((order,)).get(),
-    ],
-    ids=["with pickle", "with apply"],
-)
-def test_a_model_that_is_not_sent_as_data_has_no_key(order_task, call):
+def test_a_model_that_is_not_sent_as_data_has_no_key(order_task):
     with pytest.raises(KeyDerivationError, match="argument 'order'"):
-        call(order_task, Order(sku="anvil"))
+        order_task.apply_async((Order(sku="anvil"),), serializer="pickle")
 
 
 # task_annotations -----------------------------------------------------------------------------

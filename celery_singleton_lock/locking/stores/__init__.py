@@ -75,7 +75,7 @@ def store_from_url(url: str, origin: str) -> LockStore:
             f"{origin} must be a URL that starts with one of redis://, rediss://, unix://, "
             "redis+sentinel://, redis+cluster:// or memory://"
             + (f", not with {scheme}://" if _SCHEME.fullmatch(scheme) and separator else "")
-            + (f". Use {meant}://" if meant else "")
+            + (f". Use {meant}:// in its place" if meant else "")
             + ("" if separator else ". For example: redis://localhost:6379/0")
         )
     try:

@@ -40,7 +40,7 @@ def by_ids(*ids): ...
 @pytest.fixture
 def define(app):
     options = {"base": SingletonTask, "name": "sync", "shared": False, "lock_limit": 2}
-    return lambda body, **more: app.task(**options, on_conflict="wait", **more)(body)
+    return lambda body, **more: app.task(**options | more, on_conflict="wait")(body)
 
 
 @pytest.fixture
@@ -108,3 +108,74 @@ def test_an_override_is_found_again_when_its_lock_is_idle(define, key_for, singl
         key_for("limit", "42")
 
     assert singleton_says("limit", "sync", "account=42", "--reset")[0] == 0
+
+
+def by_order(order): ...
+
+
+def by_shop_and_order(shop, order, note): ...
+
+
+def by_order_and_more(order, **more): ...
+
+
+ORDER = {"sku": "42", "item": {"id": 7}, "note": "not in the key"}
+
+
+@pytest.mark.parametrize("command", ["holder", "discard", "limit"])
+@pytest.mark.parametrize(
+    ("body", "lock_args", "words"),
+    [
+        (by_order, "order.sku", ["42"]),
+        (by_order, "order.sku", ["order.sku=42"]),
+        (by_order, "order.sku", [json.dumps(ORDER)]),
+        (by_order, "order.sku", ['order={"sku": "42"}']),
+        (by_order, "order.item", ['order.item={"id": 7}']),
+        (by_order, ("order.sku", "order.item.id"), ["42", "7"]),
+        (by_order, ("order.sku", "order.item.id"), ["order.item.id=7", "order.sku=42"]),
+        (by_shop_and_order, ("order.sku", "shop"), ["42", "acme"]),
+        (by_shop_and_order, ("order.sku", "shop"), ["acme", "order.sku=42"]),
+        (by_shop_and_order, ("order.sku", "shop"), ["acme", json.dumps(ORDER)]),
+        (by_order_and_more, "order.sku", ["42"]),
+        (by_order_and_more, "order.sku", ["order.sku=42"]),
+    ],
+)
+def test_a_command_takes_the_values_of_fields(define, key_for, command, body, lock_args, words):
+    sync = define(body, lock_args=lock_args)
+    call = ("acme", ORDER, "") if body is by_shop_and_order else (ORDER,)
+
+    with held(sync.lock(*call), seats=1):
+        assert key_for(command, *words) == sync.lock(*call).key
+
+
+def test_a_command_takes_the_fields_of_an_idempotency_key(define, key_for):
+    sync = define(by_order, lock_idempotency_key=("order.sku", "order.item.id"), lock_limit=1)
+
+    with held(sync.lock(ORDER)):
+        assert key_for("holder", "42", "7") == sync.lock(ORDER).key
+
+
+def test_a_misspelt_field_changes_no_limit(app, define, singleton_says):
+    define(by_order, lock_args="order.sku")
+
+    code, said = singleton_says("limit", "sync", "order.skus=42", "5", "--for", "1m")
+
+    assert (code, list(locks(app))) == (2, [])
+    assert "sync takes order, order.sku, not order.skus" in said
+
+
+def test_a_hint_for_named_arguments_keeps_their_names(define, singleton_says):
+    sync = define(by_account_and_page)
+
+    with held(sync.lock(7, 1)):
+        _, said = singleton_says("holder", "sync", "--kwargs", '{"page": 1, "account": "7"}')
+
+    assert "Did you mean page=1, account=7?" in said
+
+
+def test_the_hint_for_the_rate_of_one_lock_has_all_its_arguments(define, singleton_says):
+    define(by_shop_and_order, lock_args=("shop", "order.sku"), lock_rate="1/s")
+
+    _, said = singleton_says("limit", "sync", "7", "--rate", "5/s", "--for", "1h")
+
+    assert "pass shop=7 order.sku=VALUE" in said

@@ -43,7 +43,7 @@ def test_each_url_spelling_is_displayed_normalised_and_without_its_password(url,
     ("url", "message"),
     [
         ("redis-sentinel://a/main", r"Use redis\+sentinel://"),
-        ("redis+sentinel://a:1,b:2", r"Use redis\+sentinel://A:26379,B:26379/MASTER_NAME"),
+        ("redis+sentinel://a:1,b:2", "Add /MASTER_NAME after the last Sentinel"),
         ("sentinel://a:1;b:2/3", "Put sentinel:// before each Sentinel"),
         ("sentinel://a:1,b:2/3", "Put sentinel:// before each Sentinel"),
         ("sentinel://a:1;sentinel://b:2", r"Add \?master_name=NAME"),

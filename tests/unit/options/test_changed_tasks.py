@@ -65,6 +65,39 @@ def test_a_change_does_what_the_manual_says(options, body, change, has_other_loc
     assert (new_lock != lock, new_record != record) == (has_other_locks, forgets)
 
 
+def buy_order(order, order_id): ...
+
+
+def sku(order, order_id):
+    return order["sku"]
+
+
+def number(order, order_id):
+    return order["id"]
+
+
+@pytest.mark.parametrize(
+    ("options", "change", "has_other_locks", "forgets"),
+    [
+        (WINDOW | {"lock_args": sku, "on_conflict": "wait"}, "lock_args", False, False),
+        (KEYED | {"lock_args": sku}, "lock_args", False, True),
+        ({"lock_args": sku, "lock_idempotency_key": number}, "lock_args", False, False),
+        ({"lock_args": sku, "lock_idempotency_key": number}, "lock_idempotency_key", False, True),
+        ({"lock_idempotency_key": number}, "lock_idempotency_key", True, True),
+    ],
+)
+def test_a_field_in_place_of_a_callable_does_what_the_manual_says(
+    options, change, has_other_locks, forgets
+):
+    call = {"sku": "tv", "id": 7}, 7
+    field = {sku: "order.sku", number: "order.id"}[options[change]]
+    lock, record = identity(buy_order, call, **options)
+
+    new_lock, new_record = identity(buy_order, call, **options | {change: field})
+
+    assert (new_lock != lock, new_record != record) == (has_other_locks, forgets)
+
+
 def test_a_periodic_task_with_empty_lock_args_keeps_its_lock_when_it_gets_a_parameter():
     options = {**WINDOW, "lock_args": (), "on_conflict": "skip"}
     lock, _ = identity(tick, (), **options)

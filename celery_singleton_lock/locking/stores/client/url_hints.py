@@ -45,8 +45,8 @@ def as_url(text: str) -> str:
         return f"{scheme}://{rest}"
     if _OF_DOTNET.match(url):
         raise WrongSpellingError(
-            "is a .NET connection string. Use rediss://:PASSWORD@HOST:6380/0, or redis:// without "
-            "TLS"
+            "is a .NET connection string. Use rediss://:PASSWORD@HOST:PORT/DATABASE, or redis:// "
+            "without TLS"
         )
     if re.match(r"/[^/]", url):
         return f"unix://{url}"
@@ -69,17 +69,17 @@ _SPEAKS_NO_TLS = ("timeout connecting", "timed out", "wrong version number", "wr
 
 
 def address_advice(refusal: str, connection_kwargs: Mapping[str, Any], is_tls: bool) -> str:
-    """Advice on the address, to append to the error text ``refusal``; empty if there is none."""
+    """Advice on the address, to append to the error text ``refusal``; empty if there is none.
+
+    It says what to change. A sample URL in its place would lack the user's database and TLS.
+    """
     text = refusal.lower()
     if not connection_kwargs.get("password") and any(phrase in text for phrase in _WANTS_PASSWORD):
         if connection_kwargs.get("credential_provider"):
             return ". Check that its credential_provider returns the right user and a fresh token"
         if connection_kwargs.get("username"):
-            return (
-                ". The URL has a user name but no password. Put a colon before the password: "
-                "redis://:PASSWORD@HOST"
-            )
-        return ". The URL has no password. Use redis://:PASSWORD@HOST"
+            return ". The URL has a user name but no password. Put a colon before the password"
+        return ". The URL has no password. Put :PASSWORD@ before its host"
     if "max number of clients" in text:
         return ". Raise maxclients in Redis, or set its timeout so that it closes idle connections"
     if "certificate_verify_failed" in text:

@@ -81,9 +81,9 @@ def _of_one(url: str) -> RedisAddress:
     _, _, hosts = urlsplit(url).netloc.rpartition("@")
     if "," in hosts or ";" in hosts:
         raise WrongSpellingError(
-            "lists several servers, but all locks must be in one Redis. Use "
-            "redis+sentinel://A:26379,B:26379/MASTER_NAME for Sentinel, or "
-            "redis+cluster://A:6379,B:6379 for a cluster"
+            "lists several servers, but all locks must be in one Redis. Add +sentinel or +cluster "
+            "to its scheme, as in redis+sentinel://A:26379,B:26379/MASTER_NAME or "
+            "redis+cluster://A:6379,B:6379, and keep its password, database and options"
         )
     url, options = _without_our_options(url)
     return RedisAddress(_connection_kwargs(_in_redis_py_words(url)), **options)
@@ -108,7 +108,7 @@ def _of_several(scheme: str, kind: str, rest: str) -> RedisAddress:
     name, _, database = path.partition("/") if kind == SENTINEL else ("", "", path)
     if kind == SENTINEL and not name:
         raise WrongSpellingError(
-            "is missing the name of the primary. Use redis+sentinel://A:26379,B:26379/MASTER_NAME"
+            "is missing the name of the primary. Add /MASTER_NAME after the last Sentinel"
         )
     # redis-py parses only one host, so give it a dummy, and drop that from the result.
     url = f"{scheme}://{user_info}{at}host/{database}?{query}"
