@@ -1,0 +1,1 @@
+"""A ticket shop with FastAPI, SQLite and Celery."""
