@@ -24,8 +24,8 @@ The first round has no failures. In the second, a worker process is killed and o
 Prints a table and saves a chart that show which approach oversold, and how fast each was.
 """
 EPILOG = """\
-The last line of the output is JSON. Exits with 0 if SingletonTask sold exactly the available
-tickets, to one buyer at a time. Starts its own Redis server, unless SINGLETON_REDIS_URL is set.
+Exits with 0 if SingletonTask sold exactly the available tickets, to one buyer at a time.
+Starts its own Redis server, unless SINGLETON_REDIS_URL is set.
 """
 
 
@@ -46,6 +46,7 @@ def main() -> int:
         workers=arguments.workers,
         slots=arguments.slots,
         output=arguments.output,
+        prints_json=arguments.json,
     )
     end_if_asked()  # while the picture was drawn
     return code
@@ -101,9 +102,10 @@ def _parser() -> argparse.ArgumentParser:
         type=picture_folder,
         default="results",
         metavar="FOLDER",
-        help="where to save the table and the charts (default: ./%(default)s)",
+        help="where to save the table, the charts and the JSON (default: ./%(default)s)",
     )
     add("--only", choices=WAYS, help="run only this approach")
+    add("--json", action="store_true", help="also print all figures as JSON, in the last line")
     return parser
 
 

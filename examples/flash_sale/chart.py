@@ -9,7 +9,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from .offer import Offer
-from .scores import Score, verdict
+from .scores import Score, headline, verdict
 
 INK, GREY, SOLD, OVERSOLD = "#1c2630", "#4d5964", "#34506b", "#b3202f"
 BAR_HEIGHT = 0.6
@@ -28,7 +28,7 @@ def draw_chart(path: Path, scores: dict[str, Score], offer: Offer) -> None:
     top, bottom = 1.65, 0.3 + 0.26 * len(lines)  # inches for the text above and below the bars
     height = top + 0.6 * len(rows) + bottom
     figure = Figure(figsize=(12, height), dpi=120)
-    title = _finding(rows, offer.tickets)
+    title = headline(scores, offer.tickets)
     figure.text(0.02, 1 - 0.45 / height, title, size=17, weight="bold", color=INK)
     conditions = (
         f"With failures, {offer.buyers} buyers want {offer.tickets} tickets, one worker process "
@@ -53,14 +53,6 @@ def draw_chart(path: Path, scores: dict[str, Score], offer: Offer) -> None:
             _write(axis, f"{value}{unit}", (value, row), 6)
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path)
-
-
-def _finding(rows: list[Score], tickets: int) -> str:
-    """The title, which claims only what this run has shown."""
-    right = [score.label for score in rows if score.sold == tickets and not score.overlaps]
-    if not 0 < len(right) < len(rows):
-        return f"Tickets sold, with {tickets} available"
-    return f"{' and '.join(right)} sold exactly {tickets} tickets, to one buyer at a time"
 
 
 def _dress(axis: Axes, heading: str, width: float) -> None:

@@ -28,7 +28,13 @@ Round 2, with the same failures for each approach: {0.buyers} buyers, {0.tickets
 
 
 def compare(
-    ways: Sequence[str], calm: Offer, rough: Offer, workers: int, slots: int, output: Path
+    ways: Sequence[str],
+    calm: Offer,
+    rough: Offer,
+    workers: int,
+    slots: int,
+    output: Path,
+    prints_json: bool,
 ) -> int:
     """Run both rounds for each approach, show the results, and return the exit code."""
     console = Console(highlight=False)
@@ -40,12 +46,16 @@ def compare(
     write_table(console, output / "flash-sale.txt", outcomes)
     chart, timeline = output / "flash-sale.png", output / "flash-sale-timeline.png"
     draw_pictures(chart, timeline, outcomes)
+    figures = output / "flash-sale.json"
+    figures.write_text(f"{json_line(outcomes)}\n", "utf-8")
     console.print(f"Chart:    {chart.resolve()}", soft_wrap=True)
     console.print(f"Timeline: {timeline.resolve()}", soft_wrap=True)
+    console.print(f"Figures:  {figures.resolve()}", soft_wrap=True)
     broken = faults(outcomes)
     for fault in broken:
         print(f"flash_sale: {fault}", file=sys.stderr)
-    print(json_line(outcomes), flush=True)  # not by rich, which would wrap it
+    if prints_json:
+        print(json_line(outcomes), flush=True)  # not by rich, which would wrap it
     return 1 if broken else 0
 
 

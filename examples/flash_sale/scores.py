@@ -1,4 +1,4 @@
-"""The figures of each approach, and how redis-py's Lock compares with SingletonTask."""
+"""The figures of each approach, and how SingletonTask compares with redis-py's Lock."""
 
 from __future__ import annotations
 
@@ -37,29 +37,40 @@ def scores_of(outcomes: Sequence[Outcome]) -> dict[str, Score]:
 
 
 def verdict(scores: dict[str, Score], tickets: int) -> list[str]:
-    """Say where redis-py's Lock did as well as SingletonTask, better, and worse, if both ran."""
-    theirs, ours = scores.get("redis-py"), scores.get("singleton")
-    if not theirs or not ours:
+    """Say where SingletonTask did better than redis-py's Lock, as well, and worse, if both ran."""
+    ours, theirs = scores.get("singleton"), scores.get("redis-py")
+    if not ours or not theirs:
         return []
-    # Each figure in words, and a lead that is positive if redis-py's Lock did better.
+    # Each figure in words, and a lead that is positive if SingletonTask did better.
     leads = {
-        f"tickets sold ({theirs.sold} vs {ours.sold})": (
-            abs(ours.sold - tickets) - abs(theirs.sold - tickets)
+        f"tickets sold ({ours.sold} vs {theirs.sold})": (
+            abs(theirs.sold - tickets) - abs(ours.sold - tickets)
         ),
-        f"overlaps ({theirs.overlaps} vs {ours.overlaps})": ours.overlaps - theirs.overlaps,
-        f"speed ({theirs.speed} vs {ours.speed} purchases per second)": theirs.speed - ours.speed,
-        f"the longest stall ({theirs.stall} s vs {ours.stall} s)": ours.stall - theirs.stall,
-        f"the unrelated task's wait ({theirs.waited} s vs {ours.waited} s)": (
-            ours.waited - theirs.waited
+        f"overlaps ({ours.overlaps} vs {theirs.overlaps})": theirs.overlaps - ours.overlaps,
+        f"speed ({ours.speed} vs {theirs.speed} purchases per second)": ours.speed - theirs.speed,
+        f"the longest stall ({ours.stall} s vs {theirs.stall} s)": theirs.stall - ours.stall,
+        f"the unrelated task's wait ({ours.waited} s vs {theirs.waited} s)": (
+            theirs.waited - ours.waited
         ),
     }
     groups = {
-        "as well as": [figure for figure, lead in leads.items() if lead == 0],
         "better than": [figure for figure, lead in leads.items() if lead > 0],
+        "as well as": [figure for figure, lead in leads.items() if lead == 0],
         "worse than": [figure for figure, lead in leads.items() if lead < 0],
     }
     return [
-        f"{theirs.label} did {how} {ours.label} on {' and '.join(figures)}."
+        f"{ours.label} did {how} {theirs.label} on {' and '.join(figures)}."
         for how, figures in groups.items()
         if figures
     ]
+
+
+def headline(scores: dict[str, Score], tickets: int) -> str:
+    """The chart's title, which claims only what this run has shown."""
+    ours = scores.get("singleton")
+    if not ours or ours.sold != tickets or ours.overlaps:
+        return f"Tickets sold, with {tickets} available"
+    return (
+        f"{ours.label} sold exactly {tickets} tickets despite a crash, "
+        f"and stalled for {ours.stall} s at most"
+    )

@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from celery_singleton_lock import locks
 from support.pages import ROOT, blocks
 from support.waiting import DEADLINE, wait_until
 from support.worker.tiers import IN_CI, SLOW, row
@@ -120,6 +121,49 @@ def test_each_buyer_gets_one_ticket_and_sees_it_with_every_click(open_shop, coun
     assert not database.exists("to be killed", "to retry")
 
 
+BY_FIELDS = """
+from types import SimpleNamespace
+
+from celery.signals import task_prerun
+
+app.conf.accept_content = ["json", "pickle"]
+task_prerun.connect(lambda **_: database.incr("entered"), weak=False)
+KEY = "order.buyer", "order.id"
+
+
+@app.task(base=SingletonTask, lock_args="order.event", lock_idempotency_key=KEY)
+def buy_order(order):
+    fields = order if isinstance(order, dict) else vars(order)
+    return issue_ticket(fields["event"], fields["buyer"], fields["id"], None)
+"""
+
+
+@pytest.mark.by_version
+def test_orders_with_fields_share_a_line_as_dicts_and_objects_and_use_no_process_in_it(
+    open_shop, monkeypatch
+):
+    monkeypatch.setenv("C_FORCE_ROOT", "1")  # as root, a worker refuses pickle
+    shop = open_shop(GUIDE, OWN_CODE + BY_FIELDS)
+    buyers = range(100)
+    shop.database.hset("stock", "concert", 10)
+    clicks = defaultdict(list)
+
+    for buyer in buyers:
+        order = {"event": "concert", "buyer": buyer, "id": "order-1"}
+        ways = [("json", order), ("pickle", shop.SimpleNamespace(**order))]
+        for serializer, sent in ways if buyer % 2 else reversed(ways):
+            clicks[buyer].append(shop.buy_order.apply_async((sent,), serializer=serializer))
+    wait_until(lambda: sum(each.waiting for each in locks(shop.app)) == 99, "the others wait")
+    shop.database.sadd("may end", *buyers)
+
+    answers = [{click.get(timeout=DEADLINE) for click in clicks[buyer]} for buyer in buyers]
+    assert Counter(map(frozenset, answers)) == {
+        frozenset({"sold out"}): 90,
+        **{frozenset({f"concert, seat {number}"}): 1 for number in range(1, 11)},
+    }
+    assert int(shop.database.get("entered")) < 1.5 * len(buyers)  # with a callable, nearly twice
+
+
 def test_each_webhook_is_booked_once_although_it_is_repeated_fails_or_is_killed(open_shop):
     shop = open_shop(GUIDE, OWN_CODE)
     database = shop.database
@@ -133,20 +177,18 @@ def test_each_webhook_is_booked_once_although_it_is_repeated_fails_or_is_killed(
         payload = {"attempt": len(deliveries[event])}
         deliveries[event].append(shop.handle_webhook.delay(event, payload))
 
-    # All three deliveries of a failing event arrive during its first run, and no later one.
+    # A failing event is delivered only once, or twice more during its first run.
     for event in events:
         deliver(event)
-        if event in failing:
+        if event in failing[::2]:
             wait_until(partial(database.sismember, "begun", event), "it is running")
             deliver(event)
-        deliver(event)
+        if event not in failing[1::2]:
+            deliver(event)
         database.sadd("may end", event)
     for event in events:
-        if event in failing:
-            with pytest.raises(ConnectionError):
-                deliveries[event].pop(0).get(timeout=DEADLINE)
-        else:
-            deliveries[event][0].get(timeout=DEADLINE)
+        deliveries[event][0].get(timeout=DEADLINE)
+        if event not in failing:
             deliver(event)
 
     for event in events:

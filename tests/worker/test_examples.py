@@ -20,7 +20,7 @@ import psutil
 import pytest
 import redis
 
-from flash_sale.scores import Score, verdict
+from flash_sale.scores import Score, headline, verdict
 from redis_server import RedisServer, given_url
 from support.pages import blocks
 from support.waiting import DEADLINE, wait_until
@@ -54,7 +54,7 @@ def sale(tmp_path_factory: pytest.TempPathFactory) -> Sale:
     def run_example(folder: Path) -> tuple[list[dict[str, Any]], list[str]]:
         with shared_server() as url, redis.Redis.from_url(url, decode_responses=True) as client:
             before = set(client.keys("*"))
-            options = (*SMALL_SALE, f"--output={folder}")
+            options = (*SMALL_SALE, "--json", f"--output={folder}")
             runs = figures(run("flash_sale", *options, SINGLETON_REDIS_URL=url))
             return runs, [key for key in set(client.keys("*")) - before if "flash-sale" in key]
 
@@ -137,17 +137,25 @@ def test_the_basic_example_fails_with_a_message_if_redis_is_down(nowhere, tmp_pa
     assert "Traceback" not in basic.stderr
 
 
-def test_the_demo_says_where_redis_pys_lock_did_as_well_better_and_worse():
-    one = Score("A", sold=10, overlaps=0, stall=4.9, waited=0.0, speed=120)
-    other = Score("B", sold=12, overlaps=0, stall=0.2, waited=0.1, speed=130)
+def test_the_demo_says_where_we_did_better_as_well_and_worse():
+    theirs = Score("A", sold=10, overlaps=0, stall=4.9, waited=0.0, speed=120)
+    ours = Score("B", sold=12, overlaps=0, stall=0.2, waited=0.1, speed=130)
 
-    assert verdict({"redis-py": one, "singleton": other}, tickets=10) == [
-        "A did as well as B on overlaps (0 vs 0).",
-        "A did better than B on tickets sold (10 vs 12) "
-        "and the unrelated task's wait (0.0 s vs 0.1 s).",
-        "A did worse than B on speed (120 vs 130 purchases per second) "
-        "and the longest stall (4.9 s vs 0.2 s).",
+    assert verdict({"redis-py": theirs, "singleton": ours}, tickets=10) == [
+        "B did better than A on speed (130 vs 120 purchases per second) "
+        "and the longest stall (0.2 s vs 4.9 s).",
+        "B did as well as A on overlaps (0 vs 0).",
+        "B did worse than A on tickets sold (12 vs 10) "
+        "and the unrelated task's wait (0.1 s vs 0.0 s).",
     ]
+
+
+def test_the_title_of_the_chart_claims_only_what_the_run_has_shown():
+    ours = Score("B", sold=10, overlaps=0, stall=0.2, waited=0.1, speed=130)
+    others = {"singleton": ours._replace(sold=11)}, {"singleton": ours._replace(overlaps=1)}, {}
+
+    assert headline({"singleton": ours}, 10).startswith("B sold exactly 10 tickets")
+    assert {headline(scores, 10) for scores in others} == {"Tickets sold, with 10 available"}
 
 
 @pytest.mark.parametrize(
@@ -156,8 +164,11 @@ def test_the_demo_says_where_redis_pys_lock_did_as_well_better_and_worse():
 def test_in_the_demo_a_renewed_lock_sells_ten_tickets_even_if_a_process_is_killed(way, tmp_path):
     options = f"--only={way}", "--buyers=20", "--calm-buyers=20", "--workers=1", "--slots=4"
 
-    runs = figures(run("flash_sale", *options, f"--output={tmp_path}"))
+    demo = run("flash_sale", *options, f"--output={tmp_path}")
 
+    assert demo.returncode == 0, demo.stdout + demo.stderr
+    assert "{" not in demo.stdout
+    runs = json.loads((tmp_path / "flash-sale.json").read_text("utf-8"))["runs"]
     assert sorted(run["killed"] for run in runs) == [0, 1]
     assert [(run["served"], run["sold"], run["overlaps"]) for run in runs] == [(20, 10, 0)] * 2
     assert (tmp_path / "flash-sale.png").read_bytes().startswith(PNG)
@@ -205,13 +216,15 @@ def test_buyers_who_wait_for_singleton_task_occupy_no_worker_process(sale):
 
 
 @by_the_clock
-def test_the_sale_saves_a_table_and_two_charts_and_leaves_no_key(sale):
+def test_the_sale_saves_a_table_two_charts_and_the_json_that_it_prints_and_leaves_no_key(sale):
     table = (sale.folder / "flash-sale.txt").read_text("utf-8")
+    saved = json.loads((sale.folder / "flash-sale.json").read_text("utf-8"))
 
     assert "…" not in table  # no cell was cut short to fit 80 columns
-    assert "redis-py Lock did as well as SingletonTask on tickets sold" in table
+    assert "SingletonTask did as well as redis-py Lock on tickets sold" in table
     assert (sale.folder / "flash-sale.png").read_bytes().startswith(PNG)
     assert (sale.folder / "flash-sale-timeline.png").read_bytes().startswith(PNG)
+    assert saved["runs"] == [*sale.runs.values()]
     assert not sale.keys_left
 
 

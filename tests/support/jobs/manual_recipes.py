@@ -15,11 +15,15 @@ _ORDERS_OF_0_4 = ROOT / "tests" / "releases" / "e0059ed" / "pages" / _ORDERS.nam
 
 
 def _options(page: Path, task: str) -> dict[str, Any]:
-    """The keywords in the decorator of a guide's task, except for ``base``."""
+    """The keywords in the decorator of a guide's task, except for its base and its retries.
+
+    The tests decide for themselves which run fails for good, and which one retries.
+    """
     (text,) = (block.text for block in blocks(page) if f"def {task}(" in block.text)
     (function,) = (node for node in ast.parse(text).body if getattr(node, "name", "") == task)
     keywords = function.decorator_list[0].keywords
-    return {word.arg: ast.literal_eval(word.value) for word in keywords if word.arg != "base"}
+    left_out = "base", "autoretry_for", "retry_backoff", "max_retries"
+    return {word.arg: ast.literal_eval(word.value) for word in keywords if word.arg not in left_out}
 
 
 _ORDER = _options(_ORDERS_OF_0_4, "buy_ticket")
