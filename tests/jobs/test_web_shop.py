@@ -47,6 +47,8 @@ def test_a_rush_of_double_clicks_buys_ten_tickets_despite_a_kill_and_cancels(sho
         futures = [(buyer, pool.submit(click, buyer)) for buyer in buyers for _ in range(2)]
         (killed,) = wait_until(shop.payments, "a payment has begun")
         wait_until(lambda: shop.sql("SELECT 1 FROM orders WHERE status = 'cancelled'"), "a cancel")
+        wait_until(lambda: shop.count_sent() >= 50, "many orders are sent")
+        assert shop.payments() == [killed]  # although the worker has a second process
         os.kill(killed.pid, signal.SIGKILL)
     wait_until(lambda: not shop.sql("SELECT 1 FROM orders WHERE status IN (?, ?)", *OPEN), "done")
 
