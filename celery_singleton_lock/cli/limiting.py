@@ -99,7 +99,9 @@ def limit(
     if not (reset or rate or new_limit):
         raise click.UsageError("Pass a new limit (such as 20), a rate (--rate 50/m), or --reset")
     try:
-        rates = parse_rates(rate, "--rate") if rate else ()
+        # One by one, because a hint for several would be a tuple, which --rate does not take.
+        each = [parsed for text in rate for parsed in parse_rates(text, "--rate")]
+        rates = parse_rates(each, "--rate", may_be_empty=True)
     except ConfigurationError as error:
         message = str(error).replace(", or a tuple of them", "")
         raise click.UsageError(escape(message)) from error

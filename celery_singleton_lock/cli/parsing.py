@@ -28,6 +28,8 @@ MOST_SPELLED = 4
 #: In how many ways a call is read. That is enough for so many numbers, and each costs a look-up.
 MOST_READINGS = 3**MOST_SPELLED
 _CURLY = str.maketrans("\u2018\u2019\u201c\u201d", "''\"\"")
+#: The ``order.sku=`` in a call.
+_FIELD_KEYWORD = re.compile(r"[(,]\s*\w+\.[\w.@$-]+\s*=")
 
 
 def duration(text: str) -> float:
@@ -186,8 +188,10 @@ def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
         return text, [], {}
     name = re.sub(r"(?<=.)\.(?:delay|s|si)$", "", call[1].rstrip())
     source = f"f({call[2].translate(_CURLY)})"
+    # A field is no keyword in Python. Only positions are taken from the tree, so mask its dots.
+    masked = _FIELD_KEYWORD.sub(lambda found: re.sub(r"[.@$-]", "_", found[0]), source)
     try:
-        node = ast.parse(source, mode="eval").body
+        node = ast.parse(masked, mode="eval").body
     except (SyntaxError, ValueError, RecursionError, MemoryError):
         node = None
     if not isinstance(node, ast.Call):  # a shell has eaten the quotes
@@ -202,13 +206,16 @@ def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
     line_lengths = map(len, data.splitlines(keepends=True))
     line_offsets = list(itertools.accumulate(line_lengths, initial=0))
 
-    def value(argument: Any) -> Any:
+    def text_of(argument: Any) -> str:
         begin = line_offsets[argument.lineno - 1] + argument.col_offset
         end = line_offsets[argument.end_lineno - 1] + argument.end_col_offset
-        return parse_value(data[begin:end].decode())
+        return data[begin:end].decode()
 
-    keywords = {keyword.arg or "**": value(keyword.value) for keyword in node.keywords}
-    return name, [value(argument) for argument in node.args], keywords
+    keywords = {}
+    for keyword in node.keywords:
+        written, _, _ = text_of(keyword).partition("=")
+        keywords[written.strip() if keyword.arg else "**"] = parse_value(text_of(keyword.value))
+    return name, [parse_value(text_of(argument)) for argument in node.args], keywords
 
 
 def readings(words: Sequence[str]) -> Iterator[Sequence[Any]]:

@@ -133,8 +133,9 @@ def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str |
         if name == typed or not matching_names(app, name, TaskPauses(app).lock_names()):
             return None
     call, found = _pick_call(ctx, _calls(ctx, typed, arguments, any_part=False))
-    for word in (argument for argument in arguments if argument in call.args and call.task):
-        name, is_named, _ = word.partition("=")
+    words = [*arguments, *parse_call(typed)[1]] if call.fields else arguments
+    for word in (word for word in words if word in call.args and call.task):
+        name, is_named, _ = str(word).partition("=")
         parameter = name.partition(".")[0] if call.fields else name
         if is_named and parameter.isidentifier():  # probably misspelt, and so the wrong lock
             fact = f"{call.task.name} takes {call.accepted}, not {name}"

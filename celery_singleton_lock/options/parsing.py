@@ -76,8 +76,8 @@ MOST_NAMES = 1000
 
 #: A parameter, or a field inside it: ``order``, ``order.item.sku``, ``headers.Idempotency-Key``.
 _NAME = re.compile(r"\w+(?:\.[\w@$-]+)*")
-#: A field as a callable would read it: the ``["sku"]`` of ``order["sku"]``.
-_SUBSCRIPT = re.compile(r"""(?<=[\w\]])\[['"]?([\w@$-]+)['"]?]""")
+#: A field as a callable would read it: the ``["sku"]`` of ``order["sku"]``, but no index.
+_SUBSCRIPT = re.compile(r"""(?<=[\w\]])\[['"]?(?!-?\d)([\w@$-]+)['"]?]""")
 
 #: Headers that Celery writes, beside those that are attributes of its request class.
 _CELERY_HEADERS = ("lang", "task", "argsrepr", "kwargsrepr", "compression")

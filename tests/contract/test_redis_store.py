@@ -514,7 +514,9 @@ def test_the_check_refuses_a_cluster_node_and_suggests_the_cluster_url(has_all_s
             client.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
             wait_until(lambda: client.cluster("info")["cluster_state"] == "ok", "it serves")
         store = store_from_url(f"{node.url()}?protocol={protocol}", "the test")
-        with pytest.raises(StoreError, match=r"is a Redis Cluster node\. Use redis\+cluster://"):
+        with pytest.raises(
+            StoreError, match=r"is a Redis Cluster node\. Add \+cluster to the scheme"
+        ):
             store.check(PROBE)
         store.close()
 
@@ -523,7 +525,9 @@ def test_a_publisher_that_hits_a_cluster_node_gets_an_error_that_suggests_the_cl
     # It checks nothing first. Without slots, every key belongs to somebody else.
     with RedisServer("--cluster-enabled", "yes") as node:
         store = store_from_url(node.url(), "the test")
-        with pytest.raises(StoreError, match=r"is a Redis Cluster node\. Use redis\+cluster://"):
+        with pytest.raises(
+            StoreError, match=r"is a Redis Cluster node\. Add \+cluster to the scheme"
+        ):
             store.reserve(KEY, ME, 60.0)
         store.close()
 

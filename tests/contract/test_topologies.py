@@ -380,5 +380,5 @@ def test_a_user_that_may_not_run_hello_still_gets_the_hint_to_use_the_cluster_ur
         client.execute_command("ACL", "SETUSER", "locks", *rules)
     store = new_store(f"redis://locks:pw@127.0.0.1:{node.port}")
 
-    with pytest.raises(StoreError, match=r"Use redis\+cluster://"):
+    with pytest.raises(StoreError, match=r"Add \+cluster to the scheme"):
         take(store)

@@ -22,6 +22,14 @@ from support.worker.tiers import IN_CI, SLOW, row
 
 in_browser = pytest.mark.nightly(part="browser")
 HTML = "<img src=x onerror=\"document.title='x'\"> & Zoë"
+FAIL_ONE_CANCEL = """
+const realFetch = fetch;
+fetch = (url, options) => {
+  if (options?.method !== "DELETE") return realFetch(url, options);
+  fetch = realFetch;
+  return Promise.reject();
+};
+"""
 
 
 @pytest.fixture
@@ -235,6 +243,7 @@ def test_the_page_shows_a_cancel_a_running_order_an_error_and_sold_out(shop, pag
     with shop.lock:
         page.buy("Ann")
         page.shows("Waiting in line …")
+        page.browser.execute_script(FAIL_ONE_CANCEL)
         page["cancel"].click()
         page.shows("Cancelled. You were not charged.")
 

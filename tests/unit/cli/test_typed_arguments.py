@@ -155,10 +155,33 @@ def test_a_command_takes_the_fields_of_an_idempotency_key(define, key_for):
         assert key_for("holder", "42", "7") == sync.lock(ORDER).key
 
 
-def test_a_misspelt_field_changes_no_limit(app, define, singleton_says):
+def test_the_call_that_a_command_prints_can_be_pasted(define, singleton_says):
+    sync = define(by_shop_and_order, lock_args=("shop", "order.sku", "order.item.id"))
+    words = "order.item.id=7", "shop=acme", "order.sku=42"
+
+    with held(sync.lock("acme", ORDER, "")):
+        first, *_ = singleton_says("holder", "sync", *words)[1].splitlines()
+        code, said = singleton_says("holder", first.removeprefix("Matched "))
+
+    assert first == "Matched sync(order.item.id=7, shop='acme', order.sku='42')"
+    assert (code, sync.lock("acme", ORDER, "").key in said) == (0, True)
+
+
+def test_the_hint_for_one_of_several_rates_fits_its_flag(define, singleton_says, caplog):
+    define(by_account, lock_args=(), lock_rate="1/s")
+
+    singleton_says("limit", "sync", "--rate", "10/s", "--rate", "7.000/d", "--for", "1h")
+
+    assert [line.partition(", write ")[2] for line in caplog.messages if "dot" in line] == [
+        "'7000/d'"
+    ]
+
+
+@pytest.mark.parametrize("words", [("sync", "order.skus=42"), ("sync(order.skus=a b)",)])
+def test_a_misspelt_field_changes_no_limit(app, define, singleton_says, words):
     define(by_order, lock_args="order.sku")
 
-    code, said = singleton_says("limit", "sync", "order.skus=42", "5", "--for", "1m")
+    code, said = singleton_says("limit", *words, "5", "--for", "1h")
 
     assert (code, list(locks(app))) == (2, [])
     assert "sync takes order, order.sku, not order.skus" in said

@@ -57,7 +57,7 @@ def test_a_subscript_is_corrected_to_a_field(field):
     assert hint_for("lock_args", ("buyer", field)) == ("buyer", "order.item.sku")
 
 
-@pytest.mark.parametrize("lost", ["", " ", "user", "orders.id", "$BUYER", "*"])
+@pytest.mark.parametrize("lost", ["", " ", "user", "orders.id", "$BUYER", "order[0]", "*"])
 def test_there_is_no_hint_if_a_part_is_not_understood(lost):
     assert hint_for("lock_idempotency_key", [" order_id", lost]) is None
     assert hint_for("lock_idempotency_key", [lost, " order_id"]) is None

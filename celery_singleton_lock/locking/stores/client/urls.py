@@ -130,8 +130,7 @@ def _of_sentinel_as_celery_says(url: str) -> RedisAddress:
     locations = "".join(part.rpartition("@")[2] for part in without_options)
     if not all(part.lower().startswith("sentinel://") for part in parts) or "," in locations:
         raise WrongSpellingError(
-            "is incomplete. Put sentinel:// before each Sentinel, as in "
-            "sentinel://A:26379;sentinel://B:26379?master_name=NAME"
+            "is incomplete. Put sentinel:// before each Sentinel, and a semicolon between them"
         )
     merged: dict[str, Any] = {}
     options: dict[str, Any] = {}
