@@ -124,14 +124,16 @@ def test_each_buyer_gets_one_ticket_and_sees_it_with_every_click(open_shop, coun
 BY_FIELDS = """
 from types import SimpleNamespace
 
-from celery.signals import task_prerun
-
 app.conf.accept_content = ["json", "pickle"]
-task_prerun.connect(lambda **_: database.incr("entered"), weak=False)
-KEY = "order.buyer", "order.id"
 
 
-@app.task(base=SingletonTask, lock_args="order.event", lock_idempotency_key=KEY)
+class Counted(SingletonTask):
+    def before_start(self, *args):
+        database.incr("entered")
+        super().before_start(*args)
+
+
+@app.task(base=Counted, lock_args="order.event", lock_idempotency_key=("order.buyer", "order.id"))
 def buy_order(order):
     fields = order if isinstance(order, dict) else vars(order)
     return issue_ticket(fields["event"], fields["buyer"], fields["id"], None)
