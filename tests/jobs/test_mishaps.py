@@ -363,7 +363,10 @@ def wait_until_all_have_ended(scene):
 @pytest.mark.by_version
 @pytest.mark.parametrize(("pool", "acks", "ends"), TWINS)
 def test_a_restart_makes_no_task_start_more_often_than_its_plain_twin(new_scene, pool, acks, ends):
-    scene = new_scene([], task_ignore_result="without results" in ends)
+    # On gevent, tasks that end together each need a connection for their ack, and kombu allows ten.
+    broker_options = {"max_connections": 100}
+    is_ignored = "without results" in ends
+    scene = new_scene([], task_ignore_result=is_ignored, broker_transport_options=broker_options)
     notes = scene.shop.notes
     count = len(twin_names(acks)) * len(ENDINGS)
     # In the threads pool, half of them are still waiting for a thread.
