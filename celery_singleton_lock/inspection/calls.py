@@ -10,7 +10,7 @@ from itertools import chain, islice
 from typing import Any
 
 from ..app.locks import AppLocks
-from ..locking.keys import is_success_key, lock_name_of, lock_of_call
+from ..locking.keys import lock_name_of, lock_of_call
 from ..locking.stores.calls import KnowsCalls
 from ..options.names import DEDUPLICATING_SCOPES
 from ..worker.startup_warnings import tasks_that_lock
@@ -23,12 +23,15 @@ _READ_AT_ONCE = 1000
 OVERDUE_AFTER = 60.0
 
 
-def call_entries(app: Any, is_wanted: Callable[[str], object] = bool) -> Iterator[LockSnapshot]:
+def call_entries(
+    app: Any, is_wanted: Callable[[str], object] = bool, with_successes: bool = True
+) -> Iterator[LockSnapshot]:
     """The entries whose keys are wanted. The holder of each is the call's run."""
     locks = AppLocks.of(app)
     if not isinstance(locks.store, KnowsCalls):
         return
-    keys = iter(set(filter(is_wanted, locks.store.call_keys(locks.address.key_prefix))))
+    find_keys = locks.store.call_keys if with_successes else locks.store.reserved_call_keys
+    keys = iter(set(filter(is_wanted, find_keys(locks.address.key_prefix))))
     while some := list(islice(keys, _READ_AT_ONCE)):
         for key, seats in zip(some, locks.store.seats(some), strict=True):
             if seats:
@@ -37,7 +40,7 @@ def call_entries(app: Any, is_wanted: Callable[[str], object] = bool) -> Iterato
 
 def reserved_calls(app: Any) -> Iterator[LockSnapshot]:
     """The calls that have a reservation of their own, and not that of their lock."""
-    return call_entries(app, lambda key: not is_success_key(key))
+    return call_entries(app, with_successes=False)
 
 
 def first_queued_orders(app: Any, locks: Iterable[LockSnapshot]) -> list[LockSnapshot]:
@@ -49,11 +52,10 @@ def first_queued_orders(app: Any, locks: Iterable[LockSnapshot]) -> list[LockSna
     held = {status.key for status in locks if status.holder}
 
     def is_wanted(key: str) -> bool:
-        is_order = lock_name_of(key) in names and not is_success_key(key)
-        return is_order and lock_of_call(key) not in held
+        return lock_name_of(key) in names and lock_of_call(key) not in held
 
     by_lock: dict[str | None, LockSnapshot] = {}
-    for order in call_entries(app, is_wanted):
+    for order in call_entries(app, is_wanted, with_successes=False):
         lock = lock_of_call(order.key)
         if lock not in by_lock or order.holders[0].since < by_lock[lock].holders[0].since:
             by_lock[lock] = order

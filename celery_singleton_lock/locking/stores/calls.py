@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from ...errors import Holder
+from ..keys import is_success_key
 from .base import Claimant, LockStore, Mark, Reservation, Window
 
 #: How many successes of one call are recorded. The last one is not enough, because calls do not
@@ -130,3 +131,7 @@ class KnowsCalls(LockStore):
     @abstractmethod
     def call_keys(self, prefix: str) -> Iterator[str]:
         """The keys of all calls' own entries, in any order. One may come twice, or have expired."""
+
+    def reserved_call_keys(self, prefix: str) -> Iterator[str]:
+        """The same without the records of successes, of which there may be millions."""
+        return (key for key in self.call_keys(prefix) if not is_success_key(key))

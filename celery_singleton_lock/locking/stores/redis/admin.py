@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from ....errors import Holder
-from ...keys import lock_of_call, lock_told_by
+from ...keys import LISTED_KINDS, lock_of_call, lock_told_by
 from ..base import LockStatus, Seat, Waiter
 from ..calls import KnowsCalls
 from ..limits import ChangesLimits, Kind, Limits, Override, kind_of
@@ -55,10 +55,10 @@ class RedisAdmin(RedisServer, ChangesLimits, KnowsCalls):
         """Find all locks that are in use, or have recent starts or an override, with SCAN.
 
         It takes one round trip per ``ASKED_AT_ONCE`` locks, and one per :data:`KEYS_PER_SCAN` keys.
-        All keys of the database count, also those of other programs.
+        All keys of the database count, also those of other programs, but Redis does not send them.
         """
         seen: set[str] = set()
-        for keys in self._keys(prefix):
+        for keys in self._keys(prefix, LISTED_KINDS):
             lock_keys = {lock_told_by(key, prefix) for key in keys}
             new = [key for key in lock_keys if key and key not in seen]
             seen.update(new)
@@ -70,12 +70,16 @@ class RedisAdmin(RedisServer, ChangesLimits, KnowsCalls):
 
     def call_keys(self, prefix: str) -> Iterator[str]:
         """The keys of reserved calls and of successes, with one round trip per step of SCAN."""
-        for keys in self._keys(prefix):
+        for keys in self._keys(prefix, ""):
             yield from filter(lock_of_call, keys)
 
-    def _keys(self, prefix: str) -> Iterator[list[str]]:
-        """All keys with this prefix and a hash tag, from each server, some at a time."""
-        pattern = as_pattern(prefix) + "{*}:*"
+    def reserved_call_keys(self, prefix: str) -> Iterator[str]:
+        for keys in self._keys(prefix, "first:"):
+            yield from filter(lock_of_call, keys)
+
+    def _keys(self, prefix: str, kind: str) -> Iterator[list[str]]:
+        """All keys in which ``kind`` follows the prefix and a hash tag, some at a time."""
+        pattern = as_pattern(prefix) + "{*}:" + kind + "*"
         for server in self._client.ask(self._client.endpoint.route.to_each_server):
             cursor = "0"
             while True:
