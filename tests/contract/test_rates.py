@@ -270,7 +270,7 @@ def test_the_log_of_starts_holds_one_period_and_then_expires(in_redis):
 
 
 @with_and_without_seats
-@pytest.mark.parametrize("period", [4.0, 20.0, 50.0])
+@pytest.mark.parametrize("period", [4.0, 9.5, 20.0, 23.5, 25.0, 35.0, 50.0])
 def test_processes_doze_while_they_wait_for_a_rate_and_wake_in_time(in_redis, seats, period):
     line = DozingLine(in_redis.store, in_redis.clock, terms=Terms(seats, (Rate(1, period),)))
     line.enter(line.token("first"), ttl=FOR_EVER)
@@ -280,6 +280,49 @@ def test_processes_doze_while_they_wait_for_a_rate_and_wake_in_time(in_redis, se
 
     assert period <= line.seconds_until_served() <= period + BEAT
     assert line.living[0].reports <= 5 + period / 5
+
+
+#: Why a run with a limit or a rate waits → its terms, and an override.
+AT_REST = {
+    "for its rate": (Terms(0, (Rate(1, DAY),)), None),
+    "for its rate, beside free seats": (Terms(UNLIMITED, (Rate(1, DAY),)), None),
+    "for the holder, with starts to spare": (Terms(0, (Rate(9, DAY),)), None),
+    "for a seat, with starts to spare": (Terms(2, (Rate(9, DAY),)), 1),
+    "for an operator's rate": (Terms(5), (Rate(1, DAY),)),
+    "for an operator's limit": (Terms(5), 1),
+}
+
+
+@pytest.mark.parametrize("why", AT_REST)
+def test_waiting_with_a_rate_or_an_override_costs_what_waiting_for_a_lock_costs(in_redis, why):
+    terms, override = AT_REST[why]
+    line = DozingLine(in_redis.store, in_redis.clock, terms=terms)
+    if override:
+        line.store.set_override(wildcard_of(KEY), Override(override, True, "ann", DAY))
+    line.enter(line.token("first"), ttl=FOR_EVER)
+    if why == "for its rate":
+        line.store.release(KEY, line.token("first"))
+    line.join(2)
+
+    line.wait_for(3 * LONGEST_DOZE)
+
+    assert {(process.reports, process.repeats) for process in line.living} == {(1, 3)}
+
+
+@with_and_without_seats
+def test_a_doze_is_not_renewed_once_the_rate_allows_a_start(in_redis, seats):
+    """No script runs at that time, and the process may be late to ask."""
+    line = DozingLine(in_redis.store, in_redis.clock, terms=Terms(seats, (Rate(2, 9.5),)))
+    for name in "first", "second":
+        line.enter(line.token(name), ttl=FOR_EVER)
+        if not seats:
+            line.store.release(KEY, line.token(name))
+    line.join(1)
+    (process,) = line.living
+
+    line.clock.advance(9.75)
+
+    assert not line.store.doze_on(process.name, {KEY: process.dozes.of(KEY)})
 
 
 def test_processes_that_doze_notice_the_end_of_an_override(in_redis):

@@ -1,7 +1,7 @@
 -- Let a process doze on, for up to LONGEST_DOZE_MS, if nothing has changed. In doubt, refuse.
 --
--- A large fleet sends hardly anything else. So this script includes little and decodes no JSON,
--- which makes it several times cheaper than doze() in dozing.lua.
+-- A large fleet sends hardly anything else. So as a rule this script includes little and decodes no
+-- JSON, which makes it several times cheaper than doze() in dozing.lua.
 --
 -- KEYS  lock        lock key
 -- KEYS  line        the lock's line
@@ -40,13 +40,21 @@ local since_us, owner_token, fencing_token, rouses = unpack(
 local state, left_ms = entry_state({owner_token = owner_token}), 0
 if pause then
   left_ms = pause.left_ms
-elseif string.find(packed, '"dozes":2', 1, true)
-  and call("EXISTS", line .. ":starts", override_keys()) > 0 then
-  left_ms = 0  -- a rate or an override may let a run start at any time, and only doze() knows when
 elseif state == "guard" then  -- as next_to_expire() in seats.lua, which is too much to include
   left_ms = call("PTTL", call("ZRANGE", line .. ":seats", "0", "0")[1] or lock)
 elseif state ~= "held" or rouses == fencing_token then
   left_ms = call("PTTL", lock)
+end
+if not pause and string.find(packed, '"dozes":2', 1, true) then  -- a limit or a rate, as in doze()
+-- USES  overrides rate seats
+  if state == "guard" and seats().has_room(math.huge, 1) then
+    left_ms = 0  -- a rate or an override has kept that seat free, and may have expired by now
+  end
+  if call("EXISTS", line .. ":starts", override_keys()) > 0 then
+    local runs = cjson.decode(packed).runs
+    local wait_ms = rate().wait_ms(runs and runs[1].owner_token or name)
+    left_ms = math.min(wait_ms or left_ms, overrides().left_ms())
+  end
 end
 local doze_ms = math.min(left_ms - ANNOUNCED_MS, LONGEST_DOZE_MS)
 if doze_ms < DOZE_MS or (tonumber(since_us) or 0) ~= tonumber(known_us) then
