@@ -11,19 +11,20 @@ import tempfile
 import time
 import zipfile
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from celery_singleton_lock import locks as locks_of
 from support.started.rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
 
 from . import ours
 from .effort import in_turn, log
 from .report import Section, Spread, Table, markdown, ratios, spread
-from .sites import ROOT, Run, Site, on_rabbitmq, on_redis
+from .sites import LONGEST, ROOT, Run, Site, on_rabbitmq, on_redis
 
 #: The last release without backlogs, and how many calls its worker can park with room to spare.
 EARLIER, EARLIER_PARKS = "version 0.1.0", 9990
@@ -34,10 +35,15 @@ FLOODS, ONLY_ON_REDIS = (2000, 100_000), 1_000_000
 SLOTS = 4
 #: Seconds of a body: for a worker at rest, for many runs, and for many hand-overs.
 SLOW, BRISK, BRIEF = 0.5, 0.1, 0.005
+#: Slots, and seconds of a body, in the scene "resume".
+RESUMED_SLOTS, RESUMED_BODY = 2, 0.02
+#: Seconds after which a worker has had to renew each of its places in line twice.
+TWO_DOZES = 30.0
 #: A run is out of turn if more than so many older calls have not started.
 TOLERATED = 50
 
-Rows = Iterator[tuple[str, Spread | float]]
+Row = tuple[str, Spread | float]
+Rows = Iterator[Row]
 
 
 class Counts(NamedTuple):
@@ -51,7 +57,7 @@ class Counts(NamedTuple):
         runs: Runs that are watched there in each phase.
         hand_overs: Runs of one round in the scene "idle".
         rounds: Rounds of that scene.
-        locks: Held locks with two waiting runs each.
+        locks: Held or paused locks with two waiting runs each.
         rollback: Calls that wait when the fleet is rolled back.
         after_rollback: How many of them the earlier release has to run.
     """
@@ -205,22 +211,71 @@ def idle(stage: Stage) -> Rows:
 
 
 def many_locks(stage: Stage) -> Rows:
-    """Reading the calls of many held locks."""
-
-    def reading(count: int, locks: int, release: Path | None) -> float:
-        with stage.new_site() as site, _held(site, locks):
-            site.fill("limit_1", _calls(count, 0.0, locks))
-            site.start(SLOTS, release=release)
-            seconds = site.reading()
-            site.close()  # or the releases would start runs
-        return seconds
-
+    """Reading the calls of many held locks, and waiting for them."""
     locks = stage.counts.locks
+    with stage.new_site() as site, _held(site, locks):
+        site.fill("limit_1", _calls(2 * locks, 0.0, locks))
+        (worker,) = site.start(SLOTS, times_jobs=True)
+        yield f"{locks:,} locks with two calls each, s", (now := site.reading())
+        time.sleep(stage.counts.rest)
+        began, used = time.monotonic(), worker.cpu_seconds()
+        time.sleep(TWO_DOZES)
+        used, seconds = worker.cpu_seconds() - used, time.monotonic() - began
+        yield "CPU at rest, % of a core", 100 * used / seconds
+        yield "longest wait of a background job, s", site.longest_job_wait()
+        site.close()  # or the releases would start runs
     count = min(2 * locks, EARLIER_PARKS)
-    now, before = reading(2 * locks, locks, None), reading(count, 1, stage.earlier)
-    yield f"{locks:,} locks with two calls each, s", now
-    yield f"{count:,} calls of one lock with {EARLIER}, s", before
+    with stage.new_site() as site, _held(site, 1):
+        site.fill("limit_1", _calls(count, 0.0))
+        site.start(SLOTS, release=stage.earlier)
+        yield f"{count:,} calls of one lock with {EARLIER}, s", (before := site.reading())
+        site.close()
     yield f"time for a call, x {EARLIER}", (now / (2 * locks)) / (before / count)
+
+
+def resume(stage: Stage) -> Rows:
+    """A paused task is resumed, while each of many customers has two calls waiting."""
+    many = stage.counts.locks
+    few = many // 10
+    figures = {}
+    for customers in few, many:
+        figures[customers] = yield from _resume(stage, customers)
+    for name, value in figures[many].items():
+        yield f"{many:,}: {name}, x that with {few:,}", value / figures[few][name]
+
+
+def _resume(stage: Stage, customers: int) -> Generator[Row, None, dict[str, float]]:
+    """The rows for one number of customers. Returns the costs of a call."""
+    calls = _calls(2 * customers, RESUMED_BODY, customers)
+    with stage.new_site() as site:
+        site.fill("limit_1", calls)
+        site.start(RESUMED_SLOTS, times_jobs=True)
+        site.wait_for_total(len(calls))
+        runs = site.runs()
+        unpaused = len(calls) / (runs[-1].ended - runs[0].began)
+    with stage.new_site() as site:
+        locks_of(site.app).pause("limit_1", LONGEST)
+        site.fill("limit_1", calls)
+        (worker,) = site.start(RESUMED_SLOTS, times_jobs=True)
+        site.reading()
+        time.sleep(stage.counts.rest)
+        began, used, asked = time.monotonic(), worker.cpu_seconds(), site.requests()
+        locks_of(site.app).resume("limit_1")
+        site.wait_for_total(len(calls))
+        costs = {
+            "requests to the lock store per call": (site.requests() - asked) / len(calls),
+            "ms of CPU per call": 1000 * (worker.cpu_seconds() - used) / len(calls),
+        }
+        runs, waited = site.runs(), site.longest_job_wait()
+    rate = len(calls) / (runs[-1].ended - began)
+    starts = {run.number: run.began for run in runs}
+    swapped = sum(starts[first] > starts[first + customers] for first in range(customers))
+    yield from ((f"{customers:,}: {name}", value) for name, value in costs.items())
+    yield f"{customers:,}: calls per second", rate
+    yield f"{customers:,}: the same, x that without a pause", rate / unpaused
+    yield f"{customers:,}: longest wait of a background job, s", waited
+    yield f"{customers:,}: customers whose second call ran first", swapped
+    return costs
 
 
 def rollback(stage: Stage) -> Rows:
@@ -249,7 +304,7 @@ def rollback(stage: Stage) -> Rows:
 
 
 SCENES: Mapping[str, Callable[[Stage], Rows]] = {
-    scene.__name__: scene for scene in (flood, order, share, idle, many_locks, rollback)
+    scene.__name__: scene for scene in (flood, order, share, idle, many_locks, resume, rollback)
 }
 
 
@@ -350,7 +405,7 @@ def _arguments() -> argparse.Namespace:
         "runs": "order, share: runs that are watched in each phase",
         "hand_overs": "idle: runs in a round",
         "rounds": "idle: rounds",
-        "locks": "many_locks: held locks",
+        "locks": "many_locks, resume: locks that calls wait for",
         "rollback": "rollback: calls that wait",
         "after_rollback": f"rollback: how many of them {EARLIER} has to run",
     }

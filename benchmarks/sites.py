@@ -105,24 +105,28 @@ class Site:
 
     # --- workers ---
 
-    def start(self, *slots: int, release: Path | None = None) -> list[Worker]:
+    def start(
+        self, *slots: int, release: Path | None = None, times_jobs: bool = False
+    ) -> list[Worker]:
         """Start one worker for each number of slots, and return when all are ready.
 
-        ``release`` is a folder with another release of the package.
+        ``release`` is a folder with another release of the package. ``times_jobs`` is for
+        :meth:`longest_job_wait`.
         """
-        workers = [self._launch(count, release or ROOT) for count in slots]
+        workers = [self._launch(count, release or ROOT, times_jobs) for count in slots]
         for _ in workers:
             package = Path(self._next(backlogged.READY))
             if package.parents[1] != (release or ROOT):
                 raise RuntimeError(f"A worker has imported the wrong package: {package}")
         return workers
 
-    def _launch(self, slots: int, package: Path) -> Worker:
+    def _launch(self, slots: int, package: Path, times_jobs: bool) -> Worker:
         name = f"worker-{uuid4().hex[:8]}@benchmarks"
         command = [sys.executable, "-m", "celery", "--quiet", "-A", backlogged.__name__, "worker"]
         command += f"--hostname={name}", f"--concurrency={slots}", "--loglevel=WARNING"
         command += "--without-mingle", "--without-gossip", "--without-heartbeat"
         own = {"PYTHONPATH": f"{package}{os.pathsep}{ROOT}", "TMPDIR": str(self._folder)}
+        own[backlogged.JOB_WAITS] = "1" if times_jobs else ""
         with (self._folder / name).open("wb") as log:
             process = subprocess.Popen(
                 command,
@@ -182,6 +186,16 @@ class Site:
         if count > self._calls:
             raise RuntimeError(f"The line of {self._calls} calls is too short for {count} runs")
         self.wait(lambda: self._notes.llen(backlogged.RAN) >= count, f"{count} runs have ended")
+
+    def requests(self) -> int:
+        """How many scripts the lock store has run so far, and how often it was asked to wait."""
+        stats = self._notes.info("commandstats")
+        commands = "cmdstat_evalsha", "cmdstat_eval", "cmdstat_blpop"
+        return sum(stats[command]["calls"] for command in commands if command in stats)
+
+    def longest_job_wait(self) -> float:
+        """The most seconds that a job has waited for the background thread of a worker."""
+        return max(map(float, self._notes.lrange(backlogged.JOB_WAITS, 0, -1)))
 
     def passing(self) -> float:
         """Seconds from the call of a task without a lock to its body."""

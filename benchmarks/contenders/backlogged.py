@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import threading
 import time
 from functools import cache, partial
 from typing import Any
@@ -21,6 +22,9 @@ SETTINGS = "BENCHMARKS_BACKLOG"
 #: Lists beside the locks: the runs that have ended, when each task without a lock ran, and which
 #: copy of the package each worker has that is ready.
 RAN, PASSED, READY = "ran", "passed", "ready"
+#: With this environment variable, a worker adds to the list of the same name whenever one of its
+#: background jobs has waited for longer than all before: the seconds.
+JOB_WAITS = "BENCHMARKS_JOB_WAITS"
 #: There is a task ``limit_<n>`` for each of these.
 LIMITS = (1, 3, 6)
 
@@ -59,7 +63,23 @@ def empty() -> None:
 
 @worker_ready.connect
 def _report_ready(sender: Any, **_: Any) -> None:
+    if os.environ.get(JOB_WAITS):
+        threading.Thread(target=_time_jobs, args=(sender.app,), daemon=True).start()
     _report(sender.app, READY, celery_singleton_lock.__file__)
+
+
+def _time_jobs(app: Celery) -> None:
+    """Ten times a second, time how long the release of a killed child's lock would wait."""
+    from celery_singleton_lock.app.locks import AppLocks  # not in the earlier release
+
+    longest = 0.0
+    while True:
+        began = time.monotonic()
+        AppLocks.of(app).background.run(empty).wait(3600)
+        if (waited := time.monotonic() - began) > longest:
+            longest = waited
+            _report(app, JOB_WAITS, waited)
+        time.sleep(0.1)
 
 
 def _report(app: Celery, where: str, what: Any) -> None:
