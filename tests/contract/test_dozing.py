@@ -17,6 +17,10 @@ from celery_singleton_lock.locking.stores.base import (
     HANDED_OVER_FOR,
     MOST_PASSES_IN_ALL,
     Generation,
+    LeftFree,
+    Parked,
+    ParkedRun,
+    ParkedWithoutSlot,
     Place,
 )
 from celery_singleton_lock.locking.stores.scripts.constants import (
@@ -27,6 +31,7 @@ from celery_singleton_lock.locking.stores.scripts.constants import (
     SWEPT,
     WATCHERS,
 )
+from celery_singleton_lock.locking.stores.terms import Rate, Terms
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 from redis_server import RedisServer
 from support.contract.dozing_line import BEAT, FOR_EVER, DozingLine
@@ -422,6 +427,49 @@ def test_no_process_at_the_head_of_the_line_dozes_past_the_time_when_the_lock_is
         )
         assert status.waiting == len(waiting)
         assert max(process.dozes.left([KEY]) or 0.0 for process in waiting[:WATCHERS]) <= free_in
+
+
+# --- a process without a slot ---
+
+
+def other_process(number):
+    return lambda line: line.store.park(
+        [Parked(KEY, "other", "other", 7, [ParkedRun(number, line.token("o"), "o")], True)]
+    )
+
+
+#: What happens to a free lock before a process reports a run with the number 5 → whether it is
+#: that run's turn then.
+BEFORE_A_REPORT = {
+    "nothing": (lambda _: None, True),
+    "a later run waits": (other_process(6), True),
+    "an earlier run waits": (other_process(4), False),
+    "it is taken": (lambda line: line.enter("a", ttl=FOR_EVER), False),
+    "it is taken for a moment": (lambda line: line.enter("a", ttl=0.5), False),
+    "it is paused": (lambda line: line.store.pause(KEY, "ann", 7, FOR_EVER), False),
+    "it is paused for a moment": (lambda line: line.store.pause(KEY, "ann", 7, 0.5), False),
+}
+
+
+@pytest.mark.parametrize("terms", [None, Terms(3), Terms(0, (Rate(9, FOR_EVER),))])
+@pytest.mark.parametrize("before", BEFORE_A_REPORT)
+def test_a_report_without_a_slot_ends_as_a_declined_hand_over_does(store, clock, before, terms):
+    prepare, is_its_turn = BEFORE_A_REPORT[before]
+
+    def outcome(kind):
+        clock.start_again()
+        line = DozingLine(store, clock, terms=terms)
+        prepare(line)
+        parked = kind(KEY, "here", "here", 7, [ParkedRun(5, line.token("b"), "b")])
+        answer = store.park_and_doze([parked]).get(KEY)
+        assert isinstance(answer, LeftFree) == (is_its_turn and kind is ParkedWithoutSlot)
+        if is_its_turn and kind is Parked:
+            store.park([parked._replace(runs=())])
+            assert store.decline(KEY, line.token("b"))
+        holders = [seat.holder.task_id for seat in store.seats([KEY])[0]]
+        return holders, [waiter.number for waiter in store.lines([KEY])[0]]
+
+    assert outcome(ParkedWithoutSlot) == outcome(Parked)
 
 
 # --- beside an earlier release, and when memory is short ---

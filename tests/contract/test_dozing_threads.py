@@ -74,7 +74,7 @@ def dozing(monkeypatch):
         calls = reporter.WaitReporter(
             its_locks,
             "here",
-            lambda _: (RUNS, False, 1),
+            lambda key: Parked(key, "here", "here", 7, RUNS),
             lambda _, word: heard.append(word),
             **more,
         )

@@ -36,6 +36,7 @@ bit is_due[WORKERS];                      /* job: report who waits */
 byte declines[WORKERS];                  /* jobs: decline for these */
 byte reporting[WORKERS];                   /* on its way to the store; bit 0: something is */
 bit way[WORKERS];                        /* with it: another run is on its way to the lock */
+bit left_free[WORKERS];                  /* it has let its turn pass: WorkerLines.give_way */
 byte sent[WORKERS];                      /* the last run that went to the pool */
 bit is_heir[WORKERS];                    /* the lock was set aside for that run */
 byte without_slot[WORKERS];              /* a run that was called without one */
@@ -54,11 +55,14 @@ Store s;
 #define IS_ONE_ON_ITS_WAY(p) (sent[p] && !is_heir[p] && (is[sent[p]] == SENT || is[sent[p]] == LEAVES))
 #ifdef SHOWS_WITHOUT_A_SLOT
 #define WAITING(p) parked[p]
+#elif defined(REPORTS_A_PASSED_TURN)
+#define WAITING(p) (without_slot[p] -> 0 : parked[p])
 #else
-#define WAITING(p) (without_slot[p] -> 0 : parked[p])            /* WorkerLines.report */
+#define WAITING(p) (without_slot[p] || left_free[p] -> 0 : parked[p])   /* WorkerLines.report */
 #endif
 #define HAS_TO_REPORT(p) (!reporting[p] && (is_due[p] || WAITING(p) != s.listed[p] || \
   (WAITING(p) && IS_FREE(s) && !IS_ONE_ON_ITS_WAY(p))))   /* a second is over */
+#define MAY_GIVE_WAY(p) (parked[p] && !sent[p] && !without_slot[p] && (!slot[p] || slot[p] == BUSY_ELSEWHERE))
 #define IS_GONE(t) (is[t] == OVER || is[t] == KILLED)
 #define ALL_DONE (done[0] && done[1] && done[RUNS-1])
 
@@ -109,8 +113,21 @@ inline follow(t) {                       /* WorkerLines.wake */
      parked[at[t]] = parked[at[t]] & ~BIT(t); is[t] = SENT; sent[at[t]] = t; is_heir[at[t]] = !w
   :: else ->
 #ifndef DROPS_UNKNOWN_CALLS
-     declines[at[t]] = declines[at[t]] | BIT(t)
+     is_due[at[t]] = 1; declines[at[t]] = declines[at[t]] | BIT(t)
 #endif
+  fi }
+
+inline send_from_behind(p) {
+  left_free[p] = 0; next = 0;
+  for (each : 1 .. T-1) {
+    if
+    :: MAY_GIVE_WAY(p) && parked[p] & BIT(each) && (!next || number[each] < number[next]) -> next = each
+    :: else
+    fi
+  }
+  if
+  :: next -> parked[p] = parked[p] & ~BIT(next); is[next] = SENT; sent[p] = next; without_slot[p] = next
+  :: else
   fi }
 
 proctype Delivery(byte t) {
@@ -173,12 +190,15 @@ inline kill(p) {                         /* and start anew, with another list of
   }
   s.listed[WORKERS] = s.listed[WORKERS] | s.listed[p]; s.listed[p] = 0;
   parked[p] = 0; calls[p] = 0; is_due[p] = 0; declines[p] = 0; reporting[p] = 0; way[p] = 0;
-  sent[p] = 0; is_heir[p] = 0; without_slot[p] = 0; slot[p] = 0 }
+  left_free[p] = 0; sent[p] = 0; is_heir[p] = 0; without_slot[p] = 0; slot[p] = 0 }
 
 proctype Main(byte p) {
 end:
   do
   :: d_step { HAS_TO_REPORT(p) -> is_due[p] = 0; park(s, p, WAITING(p), IS_ONE_ON_ITS_WAY(p)); tidy() }
+  :: d_step { HAS_TO_REPORT(p) && WAITING(p) && MAY_GIVE_WAY(p) ->   /* other locks may want the slot */
+       is_due[p] = 0; park_without_slot(s, p, parked[p], left_free[p]); tidy() }
+  :: d_step { left_free[p] -> send_from_behind(p); tidy() }
   :: d_step { mishaps && HAS_TO_REPORT(p) -> mishaps--; is_due[p] = 0;      /* it arrives later */
        reporting[p] = 1 | WAITING(p); way[p] = IS_ONE_ON_ITS_WAY(p) }
   :: d_step { reporting[p] -> park(s, p, reporting[p] & ~1, way[p]); reporting[p] = 0; way[p] = 0; tidy() }

@@ -162,3 +162,18 @@ inline park(s, p, runs, is_one_on_its_way) {
   :: else
   fi
 }
+
+/* The same from a process without a slot. has_passed: it was its turn, and it has left the line. */
+inline park_without_slot(s, p, runs, has_passed) {
+  s.listed[p] = runs;
+  if
+  :: IS_FREE(s) ->
+     next_in_line(s, 0, 0);
+     if
+     :: runs & BIT(next) -> s.listed[p] = 0; has_passed = 1
+     :: else
+     fi;
+     free(s)
+  :: else
+  fi
+}

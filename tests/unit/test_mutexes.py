@@ -211,7 +211,7 @@ def reporting():
     locks = SimpleNamespace(store=MemoryStore(), background=SimpleNamespace(run=lambda job: None))
 
     def prepare():
-        reporter = WaitReporter(locks, "here", lambda _: ((), False, 0), print)
+        reporter = WaitReporter(locks, "here", print, print)
         return lambda: (reporter.report(KEY), reporter.heartbeat()), reporter
 
     return prepare

@@ -6,23 +6,27 @@ are background jobs, and a thread of its own listens for wake-ups while runs wai
 
 Celery's timer repeats the reports. While the process dozes, the listener does so instead, between
 two of its waits. So a process that only waits needs one connection.
+
+Runs may wait for thousands of locks. One job therefore sends only a batch, and then queues the next
+job. Other jobs, such as the release of a killed child's lock, come in between.
 """
 
 from __future__ import annotations
 
 import math
-import os
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import islice
+from typing import TypeVar
 
 from ...app.locks import AppLocks
 from ...errors import StoreError
 from ...escaping import get_logger
 from ...locking.store_lease import HEARTBEAT_INTERVAL
-from ...locking.stores.base import PLACE_LIVES, ROUSED, Doze, Parked, ParkedRun
+from ...locking.stores.base import PLACE_LIVES, ROUSED, Doze, LeftFree, Parked, ParkedWithoutSlot
 from ...locking.stores.refusals import REMEDY, Refusals
 from ...mutexes import new_mutex
 from .dozes import EARLY, Dozes
@@ -40,6 +44,12 @@ DEAF_FOR = 0.25
 REFUSED_WITHIN = 0.1
 #: For how many locks a process remembers when their last pause or outage has ended.
 MOST_REMEMBERED = 10_000
+#: For how many locks one job sends each kind of request: declines, reports and renewals.
+BATCH = 50
+#: For ``on_handover``, instead of an owner token: the store has answered with ``LeftFree``.
+LEFT_FREE = "?"
+
+T = TypeVar("T")
 
 
 class WaitReporter:
@@ -48,11 +58,9 @@ class WaitReporter:
     Args:
         locks: The app's locks.
         process_name: Names this process to the store, which sends its wake-ups there.
-        waiting: Given a lock key, returns the first runs that wait for the lock here; whether
-            another run of this process has just gone to take it; and how many wait here in all.
+        waiting: Given a lock key, returns the report of the runs that wait for the lock here.
         on_handover: Called in a thread when the store has handed a lock to a run that waits here.
             Gets the lock key, and the owner token of that run.
-        worker: The Celery node name, for people.
         is_solo: Whether bodies run in the main loop, so that Celery's timer often stands still.
 
     Attributes:
@@ -63,9 +71,8 @@ class WaitReporter:
         self,
         locks: AppLocks,
         process_name: str,
-        waiting: Callable[[str], tuple[Sequence[ParkedRun], bool, int]],
+        waiting: Callable[[str], Parked],
         on_handover: Callable[[str, str], None],
-        worker: str = "",
         is_solo: bool = False,
     ) -> None:
         self._store = locks.store
@@ -74,16 +81,21 @@ class WaitReporter:
         self._process_name = process_name
         self._waiting = waiting
         self._on_handover = on_handover
-        self._worker = worker
         #: Lock key for which runs wait here → the box in which the store wakes them.
         self._boxes: dict[str, str] = {}
-        #: Lock keys that the next report to the store has to cover.
-        self._unreported: set[str] = set()
+        #: Lock key → the owner tokens that have yet to decline it. The oldest first, as below.
+        self._declining: dict[str, list[str]] = {}
+        #: Lock keys that need a report, because something has happened here.
+        self._changed: dict[str, None] = {}
+        #: Lock keys that only need their place in line renewed. They do not hold up the others.
+        self._due: dict[str, None] = {}
         #: Boxes with a listener thread. The thread starts with the first lock key of its box, and
         #: ends after the last.
         self._boxes_with_listener: set[str] = set()
         self._mutex = new_mutex()
         self._is_over = False
+        #: Whether a report of the current batch has failed.
+        self._has_failed = False
         self.dozes = Dozes(time.monotonic)
         #: When Celery's timer has last called :meth:`heartbeat`.
         self._heartbeat_at = time.monotonic()
@@ -105,14 +117,19 @@ class WaitReporter:
 
     def report(self, *keys: str) -> None:
         """Have a thread report to the store which runs wait for these locks now."""
+        if not self._boxes:  # no run has waited, so Celery's timer had nothing to do
+            self._heartbeat_at = time.monotonic()
+        self._add(self._changed, keys)
+
+    def _add(self, pending: dict[str, None], keys: Sequence[str]) -> None:
         with self._mutex:
-            if not self._boxes:  # no run has waited, so Celery's timer had nothing to do
-                self._heartbeat_at = time.monotonic()
-            is_job_due = not self._unreported  # else a report is pending, and covers these too
-            self._unreported.update(keys)
-            unreported = self._unreported
+            is_job_due = not self._has_work()  # else a job will come, and covers these too
+            pending.update(dict.fromkeys(keys))
         if is_job_due and keys:
-            self._background.run(partial(self._report, unreported))
+            self._background.run(self._send_batch)
+
+    def _has_work(self) -> bool:
+        return bool(self._declining or self._changed or self._due)
 
     def heartbeat(self) -> None:
         """Report waiting runs again where that is due, so that the store keeps them in line.
@@ -120,7 +137,7 @@ class WaitReporter:
         To be called every :data:`HEARTBEAT_INTERVAL` seconds.
         """
         self._heartbeat_at = time.monotonic()
-        self.report(*self.dozes.due(self._keys()))
+        self._add(self._due, self.dozes.due(self._keys()))
 
     def out_of_reach_for(self, key: str) -> float:
         """Seconds in all for which the lock was paused, or its server down, while runs waited."""
@@ -145,24 +162,26 @@ class WaitReporter:
     def decline(self, key: str, owner_token: str) -> None:
         """Have the store pass on a lock that it handed to a run here which cannot take it.
 
-        The store gets this after all earlier reports, so it knows which runs wait here now. It
-        gets it before all later reports, which put the run in line again if it still waits.
+        The store gets this after a report, so it knows which runs wait here now. It gets it before
+        the lock's later reports, which put the run in line again if it still waits.
         """
         with self._mutex:
-            self._unreported = set()  # a pending report comes too early to cover later ones
-
-        def decline() -> None:
-            with self._refusals.logged(key):
-                self._store.decline(key, owner_token)
-
-        self._background.run(decline)
+            is_job_due = not self._has_work()
+            self._changed.pop(key, None)
+            self._declining.setdefault(key, []).append(owner_token)
+        if is_job_due:
+            self._background.run(self._send_batch)
 
     def close(self) -> None:
         """Report to the store that no run waits here any more, and end the listeners."""
         self._is_over = True
-        # From now on, each lock's report is: no first runs, none on its way, 0 in all.
-        self._waiting = lambda _: ((), False, 0)
+        self._waiting = self._nobody
         self.report(*self._keys())
+        # All in one job, because a process that exits does not wait for jobs that come later.
+        self._background.run(partial(self._send_batch, None))
+
+    def _nobody(self, key: str) -> Parked:
+        return Parked(key, self._process_name, "", 0, ())
 
     def _keys(self, box: str | None = None) -> list[str]:
         """The locks for which runs wait here: all, or those of one box."""
@@ -170,24 +189,73 @@ class WaitReporter:
             boxes = self._boxes.copy()
         return [key for key, its_box in boxes.items() if box in (None, its_box)]
 
-    def _report(self, keys: set[str]) -> None:
-        """In a thread: report to the store which runs wait here for the locks that are due.
+    def _send_batch(self, size: int | None = BATCH) -> None:
+        """In a thread: send the oldest requests of each kind, or with ``None`` all.
 
         It sleeps first to leave the GIL to the main loop, which may have a run to send to the pool.
         """
         time.sleep(ASIDE)
         with self._mutex:
-            if keys is self._unreported:
-                self._unreported = set()
+            declining = _take(self._declining, self._declining, size)
+            ready = (key for key in self._changed if key not in self._declining)
+            changed = _take(self._changed, ready, size)
+            for key in changed:
+                self._due.pop(key, None)
+            due = _take(self._due, self._due, size)
+            has_more = self._has_work()
+        self._has_failed = False
+        try:
+            self._decline(declining)
+            self._report_or_doze_on(list(changed), list(due))
+        finally:
+            if has_more:  # if a server is silent, each further batch would wait for its timeout
+                next_size = None if self._has_failed else BATCH
+                self._background.run(partial(self._send_batch, next_size))
+
+    def _decline(self, declining: Mapping[str, Sequence[str]]) -> None:
+        """After an error, the other hand-overs are left to expire."""
+        if declining:
+            self._report(declining)
+            with self._refusals.logged(*declining):
+                for key, owner_tokens in declining.items():
+                    for owner_token in owner_tokens:
+                        self._store.decline(key, owner_token)
+
+    def _report_or_doze_on(self, changed: Sequence[str], due: Sequence[str]) -> None:
+        """Report the runs of these locks, but for those that are due and may doze on."""
+        asked_at = time.monotonic()
+        dozes = {key: doze for key in due if (doze := self.dozes.of(key))}
+        repeated: Mapping[str, float] = {}
+        failure = None
+        try:
+            if dozes:
+                repeated = self._store.doze_on(self._process_name, dozes)
+                self._refused_dozes.note_success(*dozes)
+        except StoreError as error:
+            failure = error
+        for key, seconds in repeated.items():
+            self.dozes.repeat(key, asked_at, seconds)
+            self._dozed_at[key] = asked_at
+        self._report([*changed, *(key for key in due if key not in repeated)])
+        if failure and not any(map(self.is_out_of_reach, dozes)):  # else the report has logged it
+            self._refused_dozes.log(failure, *dozes)
+
+    def _report(self, keys: Iterable[str]) -> None:
+        """Report to the store which runs wait here for these locks."""
         reports = defaultdict(list)  # one server of a cluster may be down, and the others not
         for key in keys:
             may_doze = self.dozes.ask(key)  # first, so that a later change of the runs ends it
-            parked = Parked(key, self._process_name, self._worker, os.getpid(), *self._waiting(key))
-            reports[self._store.server_of(key), may_doze].append(parked)
+            parked = self._waiting(key)
             with self._mutex:
-                self._boxes.pop(key, None)
+                was_in_line = self._boxes.pop(key, None) is not None
                 if parked.runs:
                     self._boxes[key] = self._store.box_of(self._process_name, key)
+            if isinstance(parked, ParkedWithoutSlot):
+                may_doze = True  # only park_and_doze knows these. Dozes ignores an unwanted doze
+            if parked.runs or was_in_line:
+                reports[self._store.server_of(key), may_doze].append(parked)
+            else:
+                self.dozes.end(key)
         for (_, may_doze), together in reports.items():
             self._send_report(together, may_doze)
             for report in together:  # only now, so that the listener gets the report's connection
@@ -212,6 +280,7 @@ class WaitReporter:
                 out_of_reach = dict.fromkeys(self._store.park(parked) or (), asked_at)
             self._refusals.note_success(*dozed_at)
         except StoreError as error:
+            self._has_failed = True
             self._refusals.log(error, *dozed_at)
             is_silent = time.monotonic() - asked_at > REFUSED_WITHIN
             out_of_reach = dozed_at if is_silent else dict.fromkeys(dozed_at, asked_at)
@@ -229,6 +298,10 @@ class WaitReporter:
                 if len(self._back_at) > MOST_REMEMBERED:
                     del self._back_at[next(iter(self._back_at))]
                 self._out_of_reach[key] = self.out_of_reach_for(key), None
+            if isinstance(doze, LeftFree):
+                with self._mutex:
+                    del self._boxes[key]
+                self._on_handover(key, LEFT_FREE)
 
     def _listen_for(self, key: str) -> None:
         """If runs wait here for this lock, listen for the store to hand it to one of them.
@@ -263,7 +336,7 @@ class WaitReporter:
         for key in keys:
             self.dozes.end(key)
         with self._refusals.logged(*keys):
-            self._store.park([Parked(key, self._process_name, self._worker, 0, ()) for key in keys])
+            self._store.park([self._nobody(key) for key in keys])
 
     def _listen(self, box: str) -> None:
         """A thread's loop: handle each wake-up that arrives in ``box``.
@@ -315,31 +388,11 @@ class WaitReporter:
         Not if Celery's timer stands still: then no run could start, so the places are to lapse.
         """
         if keys and time.monotonic() - self._heartbeat_at < PLACE_LIVES:
-            is_prompt = self._background.run(partial(self._report_or_doze_on, keys)).wait(DEAF_FOR)
-            if is_prompt and self.dozes.due(keys):  # a report follows
-                self._background.run(lambda: None).wait(DEAF_FOR)
+            self._add(self._due, keys)
+            self._background.run(lambda: None).wait(DEAF_FOR)
 
-    def _report_or_doze_on(self, keys: Sequence[str]) -> None:
-        """In a thread: have the store repeat dozes, and report the runs where it does not."""
-        asked_at = time.monotonic()
-        unreported = set(keys)
-        dozes = {key: doze for key in keys if (doze := self.dozes.of(key))}
-        failure = None
-        try:
-            for key, seconds in self._store.doze_on(self._process_name, dozes).items():
-                self.dozes.repeat(key, asked_at, seconds)
-                self._dozed_at[key] = asked_at
-                unreported.remove(key)
-            self._refused_dozes.note_success(*dozes)
-        except StoreError as error:
-            failure = error
-        for key in unreported:
-            self.dozes.end(key)
-        self.report(*unreported)
-        if failure:
-            self._background.run(partial(self._log_refused_dozes, failure, keys))
 
-    def _log_refused_dozes(self, error: StoreError, keys: Sequence[str]) -> None:
-        """In a thread, after the report that took their place. If it failed too, it was logged."""
-        if not any(map(self.is_out_of_reach, keys)):
-            self._refused_dozes.log(error, *keys)
+def _take(pending: dict[str, T], keys: Iterable[str], most: int | None) -> dict[str, T]:
+    """Remove the first of these keys from ``pending``, and return them with their values."""
+    first = list(islice(keys, most))
+    return {key: pending.pop(key) for key in first}

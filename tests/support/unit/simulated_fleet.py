@@ -24,7 +24,7 @@ from celery_singleton_lock.locking.stores.base import (
     ON_DECK_FOR,
     Claimant,
     LockRequest,
-    Parked,
+    ParkedWithoutSlot,
     Place,
 )
 from celery_singleton_lock.locking.stores.memory import MemoryStore
@@ -35,6 +35,7 @@ from celery_singleton_lock.worker.backlog import fetcher, jobs, mover
 from celery_singleton_lock.worker.brokers import base
 from celery_singleton_lock.worker.brokers.base import FETCHED_FROM, Backlog, fetched_from
 from celery_singleton_lock.worker.waiting import overflow, parking, stalls, timers
+from celery_singleton_lock.worker.waiting.reporter import LEFT_FREE
 from celery_singleton_lock.worker.waiting.runs import State
 from support.fake_clock import FakeClock
 from support.unit import parked_fleet
@@ -116,10 +117,23 @@ class Reporter(parked_fleet.WaitReporter):
 
     def _make_report(self, key):
         self._due.discard(key)
-        parked = Parked(key, self._name, self._worker, 7, *self._waiting(key))
+        parked = self._waiting(key)
         self._keys[key] = bool(parked.runs)
         self._home.fleet.trips["report"] += 1
-        self._home.soon("store", self.store.park, [parked])
+        self._home.soon("store", self._park, parked)
+
+    def _park(self, parked):
+        """Do for a worker without a slot what park.lua does, and the memory store does not."""
+        store, key = self.store, parked.key
+        self.listen()
+        was_free = not store.status(key).holder
+        store.park([parked])
+        is_handed_over = was_free and store.holder(key) and isinstance(parked, ParkedWithoutSlot)
+        if is_handed_over and (key, parked.runs[0].owner_token) in list(self.unread()):
+            store.park([parked._replace(runs=())])
+            for run in parked.runs:
+                store.decline(key, run.owner_token)
+            self._on_handover(key, LEFT_FREE)
 
     def decline(self, key, owner_token):
         self._due.clear()
@@ -148,6 +162,7 @@ class Broker(base.Broker):
         super().__init__(app, connection)
         self.fleet, self.unacked, self.windows = connection.fleet, {}, {}
         self.has_backlogs = self.fleet.broker != "no backlogs"
+        self.sent_at_once = base.MOVED_AT_ONCE if self.has_backlogs else 1
         self.is_sorted = self.fetches_batches = self.fleet.broker == "redis"
         self.hands_back_as_it_came, self.is_consuming = not self.is_sorted, True
 
@@ -416,11 +431,11 @@ class Fleet:
         longest_idle: Seconds for which a lock had room while a run waited beside a free slot.
     """
 
-    def __init__(self, monkeypatch, broker, seed, acks_late=False):
+    def __init__(self, monkeypatch, broker, seed, acks_late=False, store=None, clock=None):
         self.acks_late = acks_late
         self.deck = Counter()
-        self.broker, self.chance, self.clock = broker, random.Random(seed), FakeClock()
-        self.store, self.app = MemoryStore(clock=self.clock), Celery(set_as_current=False)
+        self.broker, self.chance, self.clock = broker, random.Random(seed), clock or FakeClock()
+        self.store, self.app = store or MemoryStore(clock=self.clock), Celery(set_as_current=False)
         self.workers, self.calls, self.started, self.trips = [], [], [], Counter()
         self.queues, self.bodies, self.paused = defaultdict(deque), defaultdict(set), set()
         self.longest_idle, self._idle_since = 0.0, {}
@@ -449,13 +464,13 @@ class Fleet:
         for _ in range(how_many):
             self.clock.advance(0.000_002)
             its_seconds = seconds * self.chance.uniform(0.5, 1.5)
-            call = Call(round(self.clock() * 1e6), _key(lock), its_seconds, limit, queue, urgency)
+            call = Call(round(self.clock() * 1e6), key_of(lock), its_seconds, limit, queue, urgency)
             self.calls.append(call)
             self.queues[queue].append(Message(call, {"task": "report"}))
         return self.calls[-how_many:]
 
     def pause(self, *locks):
-        for key in map(_key, locks):
+        for key in map(key_of, locks):
             self.paused.add(key)
             self.store.pause(key, "ann", 7, 3600.0)
 
@@ -482,10 +497,11 @@ class Fleet:
             if entry.call and entry.worker.is_alive:
                 self.state.reserved_requests = entry.worker.reserved
                 entry.call(*entry.args)
-                self._watch_for_idle_locks()
+                self._after_event()
         self.clock.now = end
 
-    def _watch_for_idle_locks(self):
+    def _after_event(self):
+        """Watch for idle locks."""
         now, before = self.clock(), self._idle_since
         self.longest_idle = max(self.longest_idle, now - min(before.values(), default=now))
         closed = self.paused.union(*(w.runs.keys(State.KEEPS_TURN) for w in self.workers))
@@ -511,7 +527,7 @@ class Fleet:
             assert worker.qos.value == worker.initial_prefetch_count
 
 
-def _key(lock):
+def key_of(lock):
     return "" if lock is None else f"singleton:{{7}}:1:report:{lock}"
 
 

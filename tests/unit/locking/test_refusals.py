@@ -17,7 +17,7 @@ from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.polling import Poller
 from celery_singleton_lock.locking.renewal import LeaseRenewer
 from celery_singleton_lock.locking.store_lease import StoreLease
-from celery_singleton_lock.locking.stores.base import Claimant, Doze, LockRequest
+from celery_singleton_lock.locking.stores.base import Claimant, Doze, LockRequest, Parked, ParkedRun
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.refusals import Refusals
 from celery_singleton_lock.worker.waiting.dozes import Dozes
@@ -137,7 +137,10 @@ def _locks(store):
 
 
 def _reporter(store):
-    return WaitReporter(_locks(store), "here", lambda _: ((), False, 0), print)
+    parked = Parked(KEY, "here", "here", 7, [ParkedRun(1, "a", "task")], is_one_on_its_way=True)
+    reporter = WaitReporter(_locks(store), "here", lambda _: parked, print)
+    reporter._listen_for = lambda _: None
+    return reporter
 
 
 def reporting(store, fail):
@@ -157,14 +160,23 @@ def stepping_aside(store, fail):
 
 def dozing(store, fail):
     store.doze_on, store.park_and_doze = fail, lambda _: {KEY: Doze(8.0)}
-    reporter = _reporter(store)
-    return lambda: reporter._report_or_doze_on([KEY])
+    return _renewing_a_doze(store)
 
 
 def dozing_and_reporting(store, fail):
     store.doze_on = store.park_and_doze = fail
+    return _renewing_a_doze(store)
+
+
+def _renewing_a_doze(store):
     reporter = _reporter(store)
-    return lambda: reporter._report_or_doze_on([KEY])
+
+    def attempt():
+        reporter.dozes.ask(KEY)
+        reporter.dozes.begin(KEY, Doze(8.0))
+        reporter._report_or_doze_on([], [KEY])
+
+    return attempt
 
 
 def looking_for_stalls(store, fail):

@@ -3,18 +3,37 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from celery_singleton_lock.app.background import BackgroundJobs
 from celery_singleton_lock.errors import StoreError
-from celery_singleton_lock.locking.stores.base import Doze, ParkedRun
+from celery_singleton_lock.locking.stores.base import Doze, Parked, ParkedRun
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.worker.waiting import reporter as reporter_module
 from support.fake_clock import FakeClock
 from support.waiting import wait_until
 
 KEY = "singleton:{7}:1:report:42"
+
+
+def waiting(key):
+    """One run waits. Another is on its way, so that the store hands nothing over."""
+    return Parked(key, "here", "here", 7, [ParkedRun(1, "a", "task")], is_one_on_its_way=True)
+
+
+def reporter_without_threads(monkeypatch, store, run_job, clock=None):
+    clock = clock or FakeClock()
+    monkeypatch.setattr(
+        reporter_module, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None)
+    )
+    locks = SimpleNamespace(
+        store=store, is_ready=lambda: True, background=SimpleNamespace(run=run_job)
+    )
+    reporter = reporter_module.WaitReporter(locks, "here", waiting, lambda *_: None)
+    monkeypatch.setattr(reporter, "_listen_for", lambda _: None)
+    return reporter
 
 
 @pytest.mark.parametrize("verb", ["park", "await_call"])
@@ -35,7 +54,7 @@ def test_an_unexpected_error_does_not_kill_the_reporter_threads(monkeypatch, ver
     reporter = reporter_module.WaitReporter(
         locks,
         "here",
-        lambda _: ([ParkedRun(1, "a", "task")], False, 1),
+        lambda key: waiting(key)._replace(is_one_on_its_way=False),
         lambda *wakeup: received.append(wakeup),
     )
     reporter.report(KEY)
@@ -54,15 +73,7 @@ def test_a_report_requested_after_a_decline_is_sent_after_it(monkeypatch):
     store, background, received = MemoryStore(), [], []
     store.park = lambda parked: received.extend("report" for _ in parked)
     store.decline = lambda *_: received.append("decline")
-    monkeypatch.setattr(
-        reporter_module, "time", SimpleNamespace(monotonic=FakeClock(), sleep=lambda _: None)
-    )
-    locks = SimpleNamespace(
-        store=store, is_ready=lambda: True, background=SimpleNamespace(run=background.append)
-    )
-    reporter = reporter_module.WaitReporter(
-        locks, "here", lambda _: ([], False, 0), lambda *_: None
-    )
+    reporter = reporter_without_threads(monkeypatch, store, background.append)
 
     reporter.report(KEY)
     reporter.decline(KEY, "3.a")
@@ -74,18 +85,90 @@ def test_a_report_requested_after_a_decline_is_sent_after_it(monkeypatch):
     assert received == ["report", "decline", "report"]
 
 
+class ManyLocks:
+    """Runs wait for ten batches of locks, and a heartbeat has just made all of them due.
+
+    Attributes:
+        sent: For each job so far, the keys that it has reported, and "decline" for each decline.
+    """
+
+    def __init__(self, monkeypatch):
+        self.store, self.jobs, self.sent = MemoryStore(), [], []
+        self.keys = [f"{KEY}{number}" for number in range(10 * reporter_module.BATCH)]
+        self.store.park = lambda parked: self.sent[-1].extend(report.key for report in parked)
+        self.store.decline = lambda *_: self.sent[-1].append("decline")
+        self.reporter = reporter_without_threads(monkeypatch, self.store, self.jobs.append)
+        self.reporter.report(*self.keys)
+        self.work()
+        self.sent.clear()
+        self.reporter.heartbeat()
+
+    def work(self, most=1000):
+        """Run up to so many jobs, and return all that was sent so far."""
+        while self.jobs and most:
+            most -= 1
+            self.sent.append([])
+            self.jobs.pop(0)()
+        return [key for job in self.sent for key in job]
+
+
+@pytest.fixture
+def many(monkeypatch):
+    return ManyLocks(monkeypatch)
+
+
+def test_heartbeats_that_outrun_the_store_add_no_jobs_and_starve_no_lock(many):
+    for _ in range(10):
+        many.work(1)
+        many.reporter.heartbeat()
+        assert len(many.jobs) == 1
+
+    assert many.work(0) == many.keys
+
+
+def test_a_lock_that_moves_does_not_wait_for_the_heartbeat_of_all_others(many):
+    many.reporter.report(many.keys[-1])
+    many.reporter.decline(many.keys[-2], "a")
+
+    assert many.work(1)[:3] == [many.keys[-2], "decline", many.keys[-1]]
+
+
+def test_a_report_waits_for_its_decline_behind_more_than_a_batch_of_others(many):
+    for key in many.keys:
+        many.reporter.decline(key, "a")
+    many.reporter.report(KEY)
+    many.reporter.decline(KEY, "a")
+    many.reporter.report(KEY)
+
+    sent = [each for each in many.work() if each in (KEY, "decline")]
+
+    assert sent[-3:] == [KEY, "decline", KEY]
+    assert max(job.count("decline") for job in many.sent) == reporter_module.BATCH
+
+
+def test_a_silent_store_costs_the_same_few_timeouts_for_any_number_of_locks(many):
+    many.store.park = Mock(side_effect=StoreError("down"))
+    many.store.decline = Mock(side_effect=StoreError("down"))
+    for key in many.keys[:200]:
+        many.reporter.decline(key, "a")
+
+    many.work()
+
+    assert many.store.park.call_count + many.store.decline.call_count == 6
+    assert all(map(many.reporter.is_out_of_reach, many.keys))
+
+
+def test_a_worker_that_stops_leaves_all_lines_with_the_jobs_that_it_has_queued(many):
+    many.reporter.close()
+
+    assert sorted(many.work(len(many.jobs))) == sorted(many.keys)
+
+
 @pytest.mark.parametrize("how", ["the store is down", "the lock is paused"])
 def test_the_reporter_measures_the_time_spent_in_outages_and_pauses(monkeypatch, how):
     # Given a store that answers, is down or has the lock paused for a minute, and answers again
-    clock, store = FakeClock(), MemoryStore()
-    monkeypatch.setattr(
-        reporter_module, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None)
-    )
-    background = SimpleNamespace(run=lambda job: job())
-    locks, seen = SimpleNamespace(store=store, is_ready=lambda: True, background=background), []
-    waiting = [ParkedRun(1, "a", "task")], True, 1
-    reporter = reporter_module.WaitReporter(locks, "here", lambda _: waiting, lambda *_: None)
-    monkeypatch.setattr(reporter, "_listen_for", lambda *_, **__: None)
+    clock, store, seen = FakeClock(), MemoryStore(), []
+    reporter = reporter_without_threads(monkeypatch, store, lambda job: job(), clock)
 
     def report_after(seconds):
         clock.advance(seconds)
@@ -117,15 +200,7 @@ def test_a_doze_counts_as_outage_time_only_if_the_store_times_out(
     monkeypatch, fails_after, down_for
 ):
     clock, store = FakeClock(), MemoryStore()
-    monkeypatch.setattr(
-        reporter_module, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None)
-    )
-    locks = SimpleNamespace(
-        store=store, is_ready=lambda: True, background=SimpleNamespace(run=lambda job: job())
-    )
-    reporter = reporter_module.WaitReporter(
-        locks, "here", lambda _: ([], False, 0), lambda *_: None
-    )
+    reporter = reporter_without_threads(monkeypatch, store, lambda job: job(), clock)
 
     def fail(_):
         clock.advance(fails_after)

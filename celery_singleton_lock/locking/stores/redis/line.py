@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from ....errors import StoreError
 from ...keys import wake_key, wakeups_key
-from ..base import PLACE_LIVES, Doze, Parked
+from ..base import PLACE_LIVES, Doze, LeftFree, Parked, ParkedWithoutSlot
 from ..client.connections import ScriptCall
 from ..client.resp import Value
 from ..scripts import load_script
@@ -80,10 +80,15 @@ class RedisLine(RedisServer):
     def park_and_doze(self, parked: Sequence[Parked]) -> Mapping[str, Doze]:
         """One pipelined round trip to each server. Without a doze, it answers as for ``park``."""
         answers = self._client.run_many([self._report(report, may_doze="1") for report in parked])
-        paused = {answer: Doze(is_paused=True) for answer in answers if isinstance(answer, str)}
-        return paused | {
-            answer[0]: parse_doze(answer) for answer in answers if isinstance(answer, list)
-        }
+        dozes: dict[str, Doze] = {}
+        for report, answer in zip(parked, answers, strict=True):
+            if isinstance(answer, list):
+                dozes[report.key] = parse_doze(answer)
+            elif isinstance(answer, str):
+                dozes[report.key] = Doze(is_paused=True)
+            elif answer == 0:
+                dozes[report.key] = LeftFree()
+        return dozes
 
     def _report(self, parked: Parked, **more: Value) -> ScriptCall:
         """The call of park.lua that puts one process's waiting runs in a lock's line."""
@@ -99,6 +104,8 @@ class RedisLine(RedisServer):
             "place_ms": to_ms(PLACE_LIVES),
             "waiting": max(parked.in_all, len(runs)),
         }
+        if isinstance(parked, ParkedWithoutSlot):
+            named["has_no_slot"] = "1"
         return self._client.script_call(PARK, parked.key, named | more)
 
     def await_call(self, box: str, seconds: float) -> tuple[str, str] | None:
