@@ -180,16 +180,33 @@ def test_a_lock_that_is_not_free_stays_in_line_while_the_worker_has_no_slot(new_
     assert MANY < len(fleet.started) < 2 * MANY
 
 
-def test_a_free_lock_is_soon_found_behind_many_that_were_paused_again(new_fleet):
+def test_large_customers_do_not_keep_the_slots_from_small_ones(new_fleet):
+    fleet = new_fleet("no backlogs")  # else the calls would go back to their queue, in order
+    pause_task(fleet)
+    large = [call for customer in range(8) for call in fleet.publish(30, BODY, customer)]
+    small = [fleet.publish(1, BODY, customer)[0] for customer in range(8, 28)]
+    fleet.run(5.0)
+
+    resume_task(fleet, 28)
+    while not all(call.ends for call in small):
+        fleet.run(0.1)
+
+    assert sum(call.ends for call in large) < len(large) / 3
+
+
+@pytest.mark.parametrize("has_busy_lock", [False, True])
+def test_a_free_lock_is_soon_found_behind_many_that_were_paused_again(new_fleet, has_busy_lock):
     fleet = new_fleet("no backlogs")
     pause_task(fleet)
     publish(fleet, MANY)
+    *_, busy = fleet.publish(45, 0.15, 100)
+    fleet.run(2.0)
     resume_task(fleet, MANY)
-    fleet.run(3.0)
+    fleet.run(2.0)
     *_, last = fleet.workers[0].parking._lines.waiting_for_slots()
 
-    for key in {*keys(MANY)} - {last}:
+    for key in {*keys(MANY)} - {last, has_busy_lock and busy.key}:
         fleet.store.pause(key, "ann", 7, HOUR)
-    fleet.run(3.0)
+    fleet.run(4.0)
 
     assert all(call.ends for call in fleet.calls if call.key == last)

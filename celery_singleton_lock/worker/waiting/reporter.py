@@ -5,7 +5,7 @@ sends a wake-up. Both happen in threads, so that the main loop never waits for t
 are background jobs, and a thread of its own listens for wake-ups while runs wait.
 
 Celery's timer repeats the reports. While the process dozes, the listener does so instead, between
-two of its waits. So a process that only waits needs one connection.
+two of its waits. So a process that only waits, for a few locks, needs one connection.
 
 Runs may wait for thousands of locks. One job therefore sends only a batch, and then queues the next
 job. Other jobs, such as the release of a killed child's lock, come in between.
@@ -94,8 +94,8 @@ class WaitReporter:
         self._boxes_with_listener: set[str] = set()
         self._mutex = new_mutex()
         self._is_over = False
-        #: Whether a report of the current batch has failed.
-        self._has_failed = False
+        #: Whether a report of the current batch has found a silent server.
+        self._has_timed_out = False
         self.dozes = Dozes(time.monotonic)
         #: When Celery's timer has last called :meth:`heartbeat`.
         self._heartbeat_at = time.monotonic()
@@ -162,8 +162,8 @@ class WaitReporter:
     def decline(self, key: str, owner_token: str) -> None:
         """Have the store pass on a lock that it handed to a run here which cannot take it.
 
-        The store gets this after a report, so it knows which runs wait here now. It gets it before
-        the lock's later reports, which put the run in line again if it still waits.
+        By then, the store knows which runs wait here now. It gets this before the lock's later
+        reports, which put the run in line again if it still waits.
         """
         with self._mutex:
             is_job_due = not self._has_work()
@@ -203,26 +203,29 @@ class WaitReporter:
                 self._due.pop(key, None)
             due = _take(self._due, self._due, size)
             has_more = self._has_work()
-        self._has_failed = False
+        self._has_timed_out = False
         try:
             self._decline(declining)
             self._report_or_doze_on(list(changed), list(due))
         finally:
             if has_more:  # if a server is silent, each further batch would wait for its timeout
-                next_size = None if self._has_failed else BATCH
+                next_size = None if self._has_timed_out else BATCH
                 self._background.run(partial(self._send_batch, next_size))
 
     def _decline(self, declining: Mapping[str, Sequence[str]]) -> None:
-        """After an error, the other hand-overs are left to expire."""
-        if declining:
-            self._report(declining)
-            with self._refusals.logged(*declining):
-                for key, owner_tokens in declining.items():
-                    for owner_token in owner_tokens:
+        """Report these locks, and decline them. After a server's error, its other ones expire."""
+        self._report(declining)
+        by_server = defaultdict(list)
+        for key in declining:
+            by_server[self._store.server_of(key)].append(key)
+        for keys in by_server.values():
+            with self._refusals.logged(*keys):
+                for key in keys:
+                    for owner_token in declining[key]:
                         self._store.decline(key, owner_token)
 
     def _report_or_doze_on(self, changed: Sequence[str], due: Sequence[str]) -> None:
-        """Report the runs of these locks, but for those that are due and may doze on."""
+        """Have the store repeat the dozes that are due, and report the runs of all other locks."""
         asked_at = time.monotonic()
         dozes = {key: doze for key in due if (doze := self.dozes.of(key))}
         repeated: Mapping[str, float] = {}
@@ -280,9 +283,9 @@ class WaitReporter:
                 out_of_reach = dict.fromkeys(self._store.park(parked) or (), asked_at)
             self._refusals.note_success(*dozed_at)
         except StoreError as error:
-            self._has_failed = True
             self._refusals.log(error, *dozed_at)
             is_silent = time.monotonic() - asked_at > REFUSED_WITHIN
+            self._has_timed_out |= is_silent
             out_of_reach = dozed_at if is_silent else dict.fromkeys(dozed_at, asked_at)
         for key in dozed_at:
             doze = dozes.get(key, Doze())

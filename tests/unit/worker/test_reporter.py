@@ -147,8 +147,11 @@ def test_a_report_waits_for_its_decline_behind_more_than_a_batch_of_others(many)
 
 
 def test_a_silent_store_costs_the_same_few_timeouts_for_any_number_of_locks(many):
-    many.store.park = Mock(side_effect=StoreError("down"))
-    many.store.decline = Mock(side_effect=StoreError("down"))
+    def time_out(*_):
+        reporter_module.time.monotonic.advance(2.0)
+        raise StoreError("down")
+
+    many.store.park, many.store.decline = Mock(side_effect=time_out), Mock(side_effect=time_out)
     for key in many.keys[:200]:
         many.reporter.decline(key, "a")
 
@@ -156,6 +159,17 @@ def test_a_silent_store_costs_the_same_few_timeouts_for_any_number_of_locks(many
 
     assert many.store.park.call_count + many.store.decline.call_count == 6
     assert all(map(many.reporter.is_out_of_reach, many.keys))
+
+
+def test_a_server_that_is_down_does_not_cost_the_others_their_declines(many):
+    many.store.server_of = lambda key: key
+    many.store.decline = Mock(side_effect=[StoreError("down"), True])
+    for key in many.keys[:2]:
+        many.reporter.decline(key, "a")
+
+    many.work(1)
+
+    assert many.store.decline.call_count == 2
 
 
 def test_a_worker_that_stops_leaves_all_lines_with_the_jobs_that_it_has_queued(many):

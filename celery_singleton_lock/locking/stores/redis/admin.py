@@ -55,7 +55,7 @@ class RedisAdmin(RedisServer, ChangesLimits, KnowsCalls):
         """Find all locks that are in use, or have recent starts or an override, with SCAN.
 
         It takes one round trip per ``ASKED_AT_ONCE`` locks, and one per :data:`KEYS_PER_SCAN` keys.
-        All keys of the database count, also those of other programs, but Redis does not send them.
+        Redis looks at all keys of the database, but sends only those of locks and their lines.
         """
         seen: set[str] = set()
         for keys in self._keys(prefix, LISTED_KINDS):

@@ -47,8 +47,9 @@ elseif state ~= "held" or rouses == fencing_token then
 end
 if not pause and string.find(packed, '"dozes":2', 1, true) then  -- a limit or a rate, as in doze()
 -- USES  overrides rate seats
+  -- Whatever else keeps a seat free, it may be a rate or an override that has expired by now.
   if state == "guard" and seats().has_room(math.huge, 1) then
-    left_ms = 0  -- a rate or an override has kept that seat free, and may have expired by now
+    left_ms = 0
   end
   if call("EXISTS", line .. ":starts", override_keys()) > 0 then
     local runs = cjson.decode(packed).runs
