@@ -10,6 +10,8 @@ from celery_singleton_lock.locking.keys import wildcard_of
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.scripts.constants import LONGEST_DOZE
+from celery_singleton_lock.worker.waiting.lines import Moment, WorkerLines
+from celery_singleton_lock.worker.waiting.runs import TrackedRun
 from support.contract.crowded_fleet import CrowdedFleet
 from support.unit.simulated_fleet import key_of
 
@@ -194,19 +196,30 @@ def test_large_customers_do_not_keep_the_slots_from_small_ones(new_fleet):
     assert sum(call.ends for call in large) < len(large) / 3
 
 
-@pytest.mark.parametrize("has_busy_lock", [False, True])
-def test_a_free_lock_is_soon_found_behind_many_that_were_paused_again(new_fleet, has_busy_lock):
+def test_a_free_lock_is_soon_found_behind_many_that_were_paused_again(new_fleet):
     fleet = new_fleet("no backlogs")
     pause_task(fleet)
     publish(fleet, MANY)
-    *_, busy = fleet.publish(45, 0.15, 100)
-    fleet.run(2.0)
     resume_task(fleet, MANY)
     fleet.run(2.0)
     *_, last = fleet.workers[0].parking._lines.waiting_for_slots()
 
-    for key in {*keys(MANY)} - {last, has_busy_lock and busy.key}:
+    for key in {*keys(MANY)} - {last}:
         fleet.store.pause(key, "ann", 7, HOUR)
     fleet.run(4.0)
 
     assert all(call.ends for call in fleet.calls if call.key == last)
+
+
+def test_a_busy_lock_with_a_free_slot_does_not_keep_others_from_being_called_up():
+    lines = WorkerLines()
+    for number, key in enumerate(["other", "busy"]):
+        lines.come_back(TrackedRun(key, key, number), waits_for_resume=False)
+        lines.give_way(key)
+    lines.moment = Moment(slots=SLOTS)
+    lines.send_from_behind("busy")
+    lines.todo.report.clear()
+
+    lines.call_up_more()
+
+    assert lines.todo.report == ["other"]

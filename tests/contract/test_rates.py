@@ -325,13 +325,14 @@ def test_a_doze_is_not_renewed_once_the_rate_allows_a_start(in_redis, seats):
     assert not line.store.doze_on(process.name, {KEY: process.dozes.of(KEY)})
 
 
-def test_processes_that_doze_notice_the_end_of_an_override(in_redis):
+@pytest.mark.parametrize("dozes", [1.2, 2.1, 2.5])
+def test_processes_that_doze_notice_the_end_of_an_override(in_redis, dozes):
     line = DozingLine(in_redis.store, in_redis.clock, terms=Terms(2))
-    line.store.set_override(wildcard_of(KEY), Override(1, True, "ann", 2.5 * LONGEST_DOZE))
+    line.store.set_override(wildcard_of(KEY), Override(1, True, "ann", dozes * LONGEST_DOZE))
     line.enter(line.token("first"), ttl=FOR_EVER)
     line.join(5)
 
-    assert 0 <= line.seconds_until_served() - 2.5 * LONGEST_DOZE <= BEAT
+    assert 0 <= line.seconds_until_served() - dozes * LONGEST_DOZE <= BEAT
 
 
 def test_rates_and_overrides_work_in_each_kind_of_store(store):
