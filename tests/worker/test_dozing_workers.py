@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from itertools import pairwise
 
 import pytest
 
@@ -128,3 +129,27 @@ def test_a_silent_redis_does_not_use_up_the_wait_timeout_of_a_dozing_worker(
     held.release()
 
     assert result.get(timeout=DEADLINE) == label
+
+
+@ORDER
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "eventlet"])
+def test_a_worker_does_not_stall_after_a_resume_of_many_locks(
+    our_app, start_worker, private_server, new_label, pool
+):
+    """On gevent and eventlet, it could wait two seconds at a time before it read on."""
+    url = patient(private_server.url())
+    worker = start_worker(pool=pool, concurrency=2, singleton_store_url=url)
+    locks(our_app).pause(run_in_line, 10 * DEADLINE)
+    calls = [(new_label(), 0.05) for _ in range(200)] * 2
+    results = [run_in_line.apply_async(call, queue=worker.worker_queue) for call in calls]
+
+    def all_wait():
+        return sum(status.waiting for status in locks(our_app)) == len(calls)
+
+    wait_until(all_wait, "all are in line")
+    locks(our_app).resume(run_in_line)
+
+    for result in results:
+        result.get(timeout=DEADLINE)
+    ends = sorted(result.date_done.timestamp() for result in results)
+    assert sum(later - earlier > 1.0 for earlier, later in pairwise(ends)) < 8

@@ -16,6 +16,7 @@ from ..brokers.base import fetched_from
 from ..brokers.limits import learn_from_errors
 from ..brokers.redis_restore import EarlyRestoreStep
 from ..revoke_record import get_revoke_record
+from .intake import POLL_INTERVAL
 from .parking import PARKING, Parking, get_parking
 
 
@@ -38,6 +39,8 @@ class ParkingStep(bootsteps.StartStopStep):
         learn_from_errors(consumer)
         consumer.cancel_task_queue = partial(_cancel_task_queue, consumer)
         consumer.add_task_queue = partial(_add_task_queue, consumer)
+        if consumer.hub is None:
+            consumer.connection.drain_events = partial(_drain_events, consumer, consumer.connection)
 
     def stop(self, consumer: Any) -> None:
         """Give up the parked runs, because the connection is gone or the worker stops."""
@@ -53,6 +56,18 @@ class ParkingStep(bootsteps.StartStopStep):
         """Celery's hook for each connection: have its loop start the runs that get their lock."""
         if parking := get_parking(consumer):
             parking.attach_to_loop(hub)
+
+
+def _drain_events(consumer: Any, connection: Any, **options: Any) -> Any:
+    """Wait for a message, in a worker without an event loop, such as one on gevent.
+
+    Only between two waits does it see that it may read again. If parked runs use up its prefetch
+    count, they would be done long before that, and its slots idle for the rest of two seconds.
+    """
+    parking = get_parking(consumer)
+    if options.get("timeout") and parking and parking.counts_against_prefetch:
+        options["timeout"] = min(options["timeout"], POLL_INTERVAL)
+    return type(connection).drain_events(connection, **options)
 
 
 def _add_task_queue(consumer: Any, *args: Any, **kwargs: Any) -> None:
