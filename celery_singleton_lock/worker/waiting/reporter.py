@@ -177,8 +177,8 @@ class WaitReporter:
         self._is_over = True
         self._waiting = self._nobody
         self.report(*self._keys())
-        # All in one job, because a process that exits does not wait for jobs that come later.
-        self._background.run(partial(self._send_batch, None))
+        if self._has_work():  # in one job, because a process that exits waits for no later ones
+            self._background.run(partial(self._send_batch, None))
 
     def _nobody(self, key: str) -> Parked:
         return Parked(key, self._process_name, "", 0, ())
