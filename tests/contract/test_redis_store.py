@@ -26,8 +26,8 @@ from celery_singleton_lock.locking.stores.base import (
     Generation,
     LockRequest,
     Mark,
-    Parked,
     ParkedRun,
+    ParkedWithoutSlot,
     Place,
     Reserved,
     Window,
@@ -288,7 +288,7 @@ ASKED = {
     redis_store.FIND_SUCCESS: lambda store: store.find_success(WINDOW),
     redis_store.checks.AGREE: lambda store: store.agree([KEY]),
     redis_store.line.PARK: lambda store: store.park_and_doze(
-        [Parked(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")])]
+        [ParkedWithoutSlot(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")])]
     ),
     redis_store.line.DOZE: lambda store: store.doze(KEY, "a", 60.0),
     redis_store.line.DOZE_ON: lambda store: store.doze_on("m", {KEY: Doze(LONGEST_DOZE)}),
