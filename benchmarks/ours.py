@@ -14,7 +14,7 @@ from celery import Celery
 
 from celery_singleton_lock import lock
 from celery_singleton_lock.locking.binding import Parameters
-from celery_singleton_lock.locking.keys import call_key
+from celery_singleton_lock.locking.derivation import call_key
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.messages.delivery import new_message_id

@@ -21,8 +21,8 @@ from .app.manual_wait import AsyncCalls, AsyncWait, ManualWait, find_locks
 from .errors import ConfigurationError, Holder, LockHeldError, StoreError
 from .escaping import get_logger, shorten
 from .hints import CeleryApp
+from .locking.derivation import key_with_headers
 from .locking.inner_lease import InnerLease
-from .locking.keys import key_with_headers
 from .locking.lease import Lease, LeaseView, NestedLease, NullLease
 from .locking.store_lease import StoreLease, new_owner_token
 from .locking.stores.base import Claimant, LockRequest

@@ -52,7 +52,7 @@ from .publishing.calls import (
     make_call,
 )
 from .publishing.in_tests import TIMETABLE
-from .publishing.reservations import needs_no_key, publish, with_message_id
+from .publishing.publish import needs_no_key, publish, with_message_id
 from .task_setup import NotABase, ensure_bound, set_up_consumer, set_up_task
 
 __all__ = ["SingletonTask"]

@@ -16,7 +16,7 @@ from typing import Any
 from uuid import UUID
 
 from celery_singleton_lock.locking.binding import Parameters
-from celery_singleton_lock.locking.keys import call_key
+from celery_singleton_lock.locking.derivation import call_key
 
 
 class Colour(Enum):

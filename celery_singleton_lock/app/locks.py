@@ -33,9 +33,9 @@ from ..signals import lease_lost, lock_acquired, lock_released
 from ..state import StateKey
 from .address import StoreAddress, find_store
 from .background import BackgroundJobs
+from .circuit_breaker import CircuitBreaker
 from .context import ExecutionId, owner_here
 from .events import Origin, emit
-from .hangs import Hangs
 from .outages import Outages
 from .shared_memory import SHARED_MEMORY, SharedMemory
 
@@ -74,7 +74,7 @@ class AppLocks:
         #: What this process knows of the store's outages.
         self.outages = Outages(self.store)
         #: Which servers of the store hang, and are not asked for new locks.
-        self.hangs = Hangs(self.store, address.key_prefix, shared)
+        self.breaker = CircuitBreaker(self.store, address.key_prefix, shared)
         #: Held locks, by thread (or greenlet, or asyncio task) and key. They are re-entrant there.
         self._holds: dict[tuple[ExecutionId, str], Hold] = {}
         self._renewer = LeaseRenewer(on_outage=partial(self.outages.record, "leases"))
@@ -277,7 +277,7 @@ class AppLocks:
         """
         cancel = partial(self.store.cancel, key, task_id_str(task_id), at_least_for, place)
         try:
-            self.hangs.call_until_answered(key, cancel, seconds=LockOptions.lock_ttl)
+            self.breaker.call_until_answered(key, cancel, seconds=LockOptions.lock_ttl)
         except (StoreError, ValueError) as error:  # ValueError: a message named an invalid key
             logger.warning(
                 "%s. Could not cancel the reservation of task %s, so it will expire after its TTL "

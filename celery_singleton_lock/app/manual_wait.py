@@ -98,17 +98,17 @@ class ManualWait:
 
     def _ask(self, due_in: float | None = None) -> float:
         """Ask for the lock. Returns the seconds left to wait in line; 0.0 if the wait is over."""
-        hangs = self._locks.hangs
+        breaker = self._locks.breaker
         lease = self.lease
         place = Place(self._place.number, self._place.served, due_in)
         if lease:
-            answer = hangs.call(lease.key, partial(lease.acquire, place))
+            answer = breaker.call(lease.key, partial(lease.acquire, place))
         else:
             lease = self._new_lease()
-            lease.retrier = hangs
+            lease.retrier = breaker
             self.lease = lease
             first_place = place if self._seconds > 0 else None
-            answer = hangs.call(lease.key, partial(lease.acquire, first_place))
+            answer = breaker.call(lease.key, partial(lease.acquire, first_place))
             if not answer.is_acquired and self._seconds > 0:
                 self._emit_refusal("wait", answer.holder)
                 self._seconds = min(self._seconds, longest_wait(self._app))

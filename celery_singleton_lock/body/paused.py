@@ -15,8 +15,8 @@ from functools import partial
 from ..errors import Holder
 from ..locking.keys import first_call_key, lock_of_call
 from ..messages.headers import RESERVED, read_reserved_key, read_reserved_keys
+from ..messages.timing import seconds_until
 from ..options.lock_options import LONGEST
-from ..publishing.reservations import seconds_until
 from .run import Run
 from .store_access import call_store
 

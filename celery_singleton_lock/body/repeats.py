@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn, cast
@@ -23,7 +25,7 @@ from ..locking.keys import success_key
 from ..locking.stores.base import Acquisition, Window
 from ..locking.stores.calls import KnowsCalls
 from ..messages.headers import DUE
-from ..messages.window import call_window
+from ..messages.window import call_window, record_stored_success
 from ..options.policies import AnswerRepeat, FailRepeat, Outcome, SkipRepeat
 from ..publishing.in_tests import eager_result
 from .chords import can_answer_chord, needs_results
@@ -39,6 +41,8 @@ MOST_READS = 20
 
 def set_window(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Give a run that has its lock key its window, before the body can change the arguments."""
+    if not run.options.lock_duplicate_window:
+        return
     run.window = call_window(run.task, run.named_key, args, kwargs, run.headers, run.delivery)
     if run.window:
         run.headers[DUE] = run.window.due_us  # for its retries
@@ -46,12 +50,41 @@ def set_window(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None
         run.retry_success_key = success_key(run.named_key, digest)
 
 
-def check_idempotency_key(run: Run) -> None:
-    """Fail a run without a valid key. Its caller may not have checked that, as with ``send_task``.
+def window_for_store(run: Run) -> Window | None:
+    """The window that the store checks when it grants the lock, in the same round trip."""
+    if run.has_inner_lock:
+        return None  # that lock may be on another server than the window's record
+    return run.window
 
-    Call this only once the run has its lock. The lock may have been handed to it, and the line
-    would stand still if it ended without asking for that.
+
+def check_repeat(run: Run, has_store_checked: bool) -> None:
+    """End a run that is a repeat, or whose idempotency key is invalid.
+
+    Call this only once the run has its lock. The lock may have been handed to the run, and the line
+    would stand still if the run ended without asking for it.
     """
+    if run.window:
+        if not has_store_checked:
+            _end_if_repeat(run, run.window)
+        run.started_at = time.time()
+    elif run.options.lock_idempotency_key:
+        _check_idempotency_key(run)
+
+
+def record_success_of_copy(run: Run, set_key: Callable[..., None]) -> None:
+    """Record a success that only the result backend knows of, because its process has crashed.
+
+    ``set_key`` gives the run its lock key and its window, if it has not got that far.
+    """
+    if run.options.lock_duplicate_window and not run.key:
+        with suppress(KeyDerivationError):  # a failure would overwrite the success
+            set_key(run, run.args, run.kwargs)
+    if run.window:
+        record_stored_success(run.task, run.id, run.window)
+
+
+def _check_idempotency_key(run: Run) -> None:
+    """Fail a run without a valid key. Its caller may not have checked, as with ``send_task``."""
     try:
         run.options.idempotency_digest(run.args, run.kwargs)
     except KeyDerivationError as error:
@@ -59,11 +92,8 @@ def check_idempotency_key(run: Run) -> None:
         raise
 
 
-def end_if_repeat(run: Run, window: Window) -> None:
-    """Check the window of a run whose lock is held by its caller, or by its workflow.
-
-    For any other run, the store has done that when it granted the lock.
-    """
+def _end_if_repeat(run: Run, window: Window) -> None:
+    """Check the window of a run whose lock is held by its caller, or by its workflow."""
     run.locks.check_store_supports(run.options)
     store = cast(KnowsCalls, run.locks.store)
     if success := call_store(run, partial(store.find_success, window)):

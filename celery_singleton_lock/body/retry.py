@@ -13,16 +13,11 @@ from ..locking.keys import key_digest
 from ..locking.store_lease import StoreLease
 from ..locking.stores.base import is_same_call
 from ..messages.headers import FIRST_DIGEST, HEADER, PINNED_KEY, RESERVED
+from ..messages.timing import seconds_until
 from ..options.lock_options import LONGEST
-from ..publishing.calls import make_call
+from ..publishing.calls import Call, make_call
 from ..publishing.in_tests import reserves_in_test
-from ..publishing.reservations import (
-    Call,
-    cancel_keys,
-    reservation_headers,
-    reserved_key,
-    seconds_until,
-)
+from ..publishing.reservations import cancel_keys, reservation_headers, reserved_key
 from ..publishing.unsent import if_failed, if_held_back
 from .run import Run
 

@@ -15,8 +15,8 @@ from ..errors import Holder, StoreError
 from ..locking.stores.base import Acquisition, Place, PlaceOnDeck
 from ..locking.stores.constants import is_same_task_id
 from ..messages.headers import GENERATION
+from ..messages.timing import seconds_to_expiry
 from ..options.policies import requeue_delay
-from ..publishing.reservations import seconds_to_expiry
 from .requeue import end_at_shutdown, try_requeue
 from .run import Run
 
@@ -68,13 +68,13 @@ def acquire_on_deck(run: Run) -> Acquisition:
     except SoftTimeLimitExceeded:  # this process was frozen, and the limit is meant for the body
         raise RedeliverLocally("it was interrupted before its body", {}) from None
     except Requeued:  # the store is down, and the next try has another token
-        run.own_lease.retrier = run.locks.hangs
+        run.own_lease.retrier = run.locks.breaker
         raise
     # A worker that stops parks no runs, so then the caller has to requeue a refused one.
     stays_here = answer.is_acquired or run.locks.is_stopping()
     has_expired = seconds_to_expiry(run.task, {"expires": run.expires}) <= 0
     if stays_here and not has_expired and run.locks.shared.deck.use(run.delivery.deck_ticket):
-        run.own_lease.retrier = run.locks.hangs
+        run.own_lease.retrier = run.locks.breaker
         return answer
     run.own_lease.stay_in_line()  # if it has the lock, Run.end() releases that
     raise RedeliverLocally("its turn has not come", {})
@@ -123,7 +123,7 @@ def call_store(run: Run, operation: Callable[[], Answer]) -> Answer:
     try:
         if run.delivery.is_unchecked:  # it may be revoked, so the main process has to see it again
             raise locks.not_ready()
-        answer = locks.hangs.call(run.key, operation)
+        answer = locks.breaker.call(run.key, operation)
     except StoreError as error:
         failure = error
     if failure:  # outside the except block, or the error that ends the run would chain it
@@ -158,7 +158,7 @@ def _requeue_or_retry(
         if run.delivery.is_unchecked:  # it cannot be requeued, and must not wait for ever
             run.delivery = run.delivery._replace(is_unchecked=False)
         try:
-            return locks.hangs.call(run.key, operation)
+            return locks.breaker.call(run.key, operation)
         except StoreError as again:
             error = again
 

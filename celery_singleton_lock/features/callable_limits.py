@@ -25,7 +25,8 @@ from ..options.lock_options import LockOptions, TermsHooks, own_setting
 from ..options.names import declared_option, setting_name
 from ..options.registry import Feature
 from ..options.signatures import check_takes_arguments, first_name
-from ..publishing.reservations import Call, PublishHooks
+from ..publishing.calls import Call
+from ..publishing.publish import PublishHooks
 
 logger = get_logger(__name__)
 

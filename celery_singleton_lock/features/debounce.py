@@ -30,12 +30,13 @@ from ..locking.keys import sibling_key
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant, DelayedCall
 from ..locking.stores.operations import Operation, Record, RunsOperations, store_method
 from ..messages.headers import CONTINUED_AT, GENERATION, Waiting, read_generation
+from ..messages.timing import seconds_to_expiry
 from ..options.lock_options import LONGEST, LockOptions
 from ..options.names import declared_option
 from ..options.policies import Superseded
 from ..options.registry import Feature
 from ..options.signatures import first_name
-from ..publishing.reservations import Call, seconds_to_expiry
+from ..publishing.calls import Call
 from ..state import StateKey
 from .rerun import Rerun, continue_on_arrival, key_in_main_process, send_callers_key
 

@@ -45,10 +45,11 @@ from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant
 from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..locking.stores.workflows import KeepsWorkflows
 from ..messages.headers import AFTER, CONTINUED_AT, GENERATION, REPLACES, read_generation
+from ..messages.timing import seconds_until
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Requeue, Superseded
 from ..options.signatures import first_name
-from ..publishing.reservations import Call, seconds_until
+from ..publishing.calls import Call
 from .rerun import Rerun, continue_on_arrival, continue_run, key_in_main_process, send_callers_key
 from .workflow.members import all_members
 

@@ -32,7 +32,8 @@ from ..messages.headers import (
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Policy, Requeue, Skip
 from ..options.registry import Feature
-from ..publishing.reservations import Call, PublishHooks
+from ..publishing.calls import Call
+from ..publishing.publish import PublishHooks
 
 if TYPE_CHECKING:
     from ..worker.base_request import BaseRequest

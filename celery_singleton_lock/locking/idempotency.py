@@ -11,7 +11,7 @@ from typing import Any
 
 from ..errors import KeyDerivationError
 from .binding import Parameters
-from .keys import CountedValues, LockArgs, counted_values
+from .derivation import CountedValues, LockArgs, counted_values
 
 _EMPTY = (
     "is None or empty, or contains an empty value, so different calls would count as one. Pass a "

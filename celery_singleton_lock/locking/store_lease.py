@@ -56,7 +56,7 @@ class _State(Enum):
 
 
 class Retrier(Protocol):
-    """Sends a release again if the store does not answer. ``app.hangs.Hangs`` is one."""
+    """Sends a release again if the store does not answer. ``CircuitBreaker`` is one."""
 
     def call_until_answered(
         self, key: str, operation: Callable[[], bool], seconds: float, can_wait: bool = False

@@ -17,8 +17,9 @@ from typing import Any, TypeVar
 from ..errors import ConfigurationError, KeyDerivationError
 from ..escaping import short_repr
 from ..locking.binding import Parameters
+from ..locking.derivation import LockArgs, call_digest, call_key, key_with_headers, values_key
 from ..locking.idempotency import idempotency_values
-from ..locking.keys import LockArgs, call_digest, call_key, key_digest, key_with_headers, values_key
+from ..locking.keys import key_digest
 from ..locking.stores.base import UNSTORED, UNSURE
 from ..locking.stores.terms import UNLIMITED, Terms
 from ..state import StateKey
@@ -277,7 +278,7 @@ class LockOptions:
     def key(
         self, prefix: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Any = None
     ) -> str:
-        """The lock key of one call; see :func:`celery_singleton_lock.locking.keys.call_key`."""
+        """The lock key of one call; see :func:`..locking.derivation.call_key`."""
         name = self.lock_name
         if self.lock_idempotency_key and self.lock_args is None:
             key = self._key_of_equal_calls(prefix, name, args, kwargs)

@@ -20,7 +20,8 @@ from celery.app.task import Context
 
 from ..errors import ConfigurationError
 from ..escaping import as_choice, short_repr
-from ..locking.keys import LockArgs, check_key_prefix
+from ..locking.derivation import LockArgs
+from ..locking.keys import check_key_prefix
 from ..locking.stores.terms import UNLIMITED
 from ..state import StateKey
 from .combinations import describe_contradiction

@@ -2,17 +2,102 @@
 
 from __future__ import annotations
 
-from typing import Any
+import os
+import socket
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from ..errors import ConfigurationError, KeyDerivationError
-from ..escaping import get_logger
+from ..escaping import get_logger, task_id_str
 from ..internals import plain_arguments
+from ..locking.derivation import key_with_headers
+from ..locking.keys import first_call_key
+from ..locking.stores.base import UNSTORED, UNSURE
+from ..locking.stores.calls import QueuedCall
 from ..messages.delivery import as_received
 from ..messages.headers import read_pinned_key
-from ..options.names import check_call_options, option_meant
-from .reservations import Call
+from ..options.lock_options import LockOptions
+from ..options.names import DEDUPLICATING_SCOPES, check_call_options, option_meant
 
 logger = get_logger(__name__)
+
+
+class Call(NamedTuple):
+    """One call, as it is to be published.
+
+    Attributes:
+        options: The options of its task.
+        key: Its lock key, without the app's prefix. Empty if one of its ``lock_headers`` is absent:
+            a library may still add that, so only the worker knows the key.
+        arguments_key: What the key would be without ``lock_headers``; empty if it is pinned.
+        is_key_pinned: Whether the key is that of a retry's first attempt, which may have had other
+            arguments.
+        args: Its positional arguments, as they are sent.
+        kwargs: Its keyword arguments, as they are sent.
+        is_sent_by_worker: Whether it is a retry, or the next step of a canvas. No caller would get
+            an error from its publish.
+    """
+
+    options: LockOptions
+    key: str
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    is_key_pinned: bool = False
+    is_sent_by_worker: bool = False
+    arguments_key: str = ""
+
+    @classmethod
+    def of(
+        cls, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Any
+    ) -> Call:
+        """Make a call, and derive its lock key with an empty prefix.
+
+        Raises:
+            KeyDerivationError: An argument has no lock key, or the idempotency key is empty.
+        """
+        if options.lock_idempotency_key and options.lock_args is not None:
+            options.idempotency_digest(args, kwargs)  # only to check it, as the lock key does not
+        key = options.key("", args, kwargs)
+        arguments_key = key
+        if options.lock_headers:
+            key = key_with_headers(key, options.header_values(headers))
+            if options.lacks_headers(headers):
+                key = ""
+        return cls(options, key, args, kwargs, arguments_key=arguments_key)
+
+    def final_key(self, headers: Any) -> str:
+        """Its lock key, if no further header is added to these."""
+        return self.key or key_with_headers(self.arguments_key, self.options.header_values(headers))
+
+    @property
+    def is_to_be_reserved(self) -> bool:
+        """Whether the task's ``lock_scope`` deduplicates calls here, and the key is known."""
+        return self.options.lock_scope in DEDUPLICATING_SCOPES and bool(self.key)
+
+    def claimant(
+        self, lock_key: str, task_id: str, is_result_ignored: bool, may_expire: bool
+    ) -> QueuedCall:
+        """How this call identifies itself to the store when it is reserved for this lock.
+
+        That includes whether its result is ignored, and whether its message may expire.
+        """
+        # The fingerprint may reuse the digest of the arguments that is in the key. So pass no
+        # pinned key: the first attempt may have had other arguments.
+        key = "" if self.is_key_pinned else self.key
+        fingerprint = self.options.call_fingerprint(
+            key, self.args, self.kwargs, is_result_ignored, may_expire
+        )
+        claimant = QueuedCall(
+            task_id_str(task_id), socket.gethostname(), os.getpid(), call=fingerprint
+        )
+        # If so, the store reserves only the call's own key, even if the lock key is free.
+        claimant.leaves_lock_free = self.options.reserves_only_call
+        digest = fingerprint.lstrip(UNSTORED + UNSURE)  # flags: result ignored, may expire
+        if digest:
+            claimant.own_key = first_call_key(lock_key, digest)
+            # If so, any call with this lock makes this one a duplicate, and not only an equal one.
+            claimant.yields_to_any = self.options.policy.drops_duplicates
+        return claimant
 
 
 def check_options(

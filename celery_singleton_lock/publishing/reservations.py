@@ -1,4 +1,4 @@
-"""Publishes calls, and keeps duplicates out of the queue if the task's ``lock_scope`` says so.
+"""Keeps duplicates out of the queue if the task's ``lock_scope`` says so.
 
 With such a scope, ``delay()`` *reserves* a key in the store before it sends the message. An equal
 call finds that reservation, and is not sent. A reservation belongs to a task id, and has a digest
@@ -14,16 +14,11 @@ What becomes of a duplicate that reaches a worker is decided in ``options/polici
 
 from __future__ import annotations
 
-import math
 import os
-import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, timezone
 from functools import partial
-from typing import Any, NamedTuple, cast
-
-from celery.utils.time import maybe_iso8601, maybe_make_aware
+from typing import Any, cast
 
 from ..app.context import is_outside_workflow
 from ..app.events import emit, log_fields
@@ -35,19 +30,18 @@ from ..callers.result_backend import has_body_ended, has_succeeded, is_finished,
 from ..callers.results import DuplicateTaskError, SingletonResult
 from ..errors import StoreError
 from ..escaping import get_logger, task_id_str
-from ..locking.canonical import are_plain
-from ..locking.keys import first_call_key, key_digest, key_with_headers, queued_key, success_key
-from ..locking.stores.base import UNSTORED, UNSURE, Reservation, Window
+from ..locking.keys import key_digest, queued_key, success_key
+from ..locking.stores.base import Reservation, Window
 from ..locking.stores.calls import QueuedCall
-from ..messages.delivery import new_message_id, publish_time, read_message_id
 from ..messages.headers import ALSO_RESERVED, HEADER, NEVER, RESERVED
+from ..messages.timing import due_time, may_expire, seconds_to_expiry, seconds_until
 from ..messages.window import new_window
 from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
-from ..options.names import DEDUPLICATING_SCOPES
 from ..signals import lock_refused
+from .calls import Call
 from .in_tests import TIMETABLE, eager_result, reserves_in_test
 from .revoked import has_just_revoked, is_revoked
-from .unsent import can_deduplicate, if_failed, if_held_back, stop_deduplicating
+from .unsent import if_failed, if_held_back, stop_deduplicating
 
 logger = get_logger(__name__)
 
@@ -55,148 +49,8 @@ logger = get_logger(__name__)
 RELEASE_TIMEOUT = 0.2
 POLL_INTERVAL = 0.01
 
-#: Options that only a member of a canvas has. If it were not published, the canvas would hang.
-_CANVAS_OPTIONS = ("chain", "chord", "group_id", "group_index")
 
-
-class Call(NamedTuple):
-    """One call, as it is to be published.
-
-    Attributes:
-        options: The options of its task.
-        key: Its lock key, without the app's prefix. Empty if one of its ``lock_headers`` is absent:
-            a library may still add that, so only the worker knows the key.
-        arguments_key: What the key would be without ``lock_headers``; empty if it is pinned.
-        is_key_pinned: Whether the key is that of a retry's first attempt, which may have had other
-            arguments.
-        args: Its positional arguments, as they are sent.
-        kwargs: Its keyword arguments, as they are sent.
-        is_sent_by_worker: Whether it is a retry, or the next step of a canvas. No caller would get
-            an error from its publish.
-    """
-
-    options: LockOptions
-    key: str
-    args: Sequence[Any]
-    kwargs: Mapping[str, Any]
-    is_key_pinned: bool = False
-    is_sent_by_worker: bool = False
-    arguments_key: str = ""
-
-    @classmethod
-    def of(
-        cls, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Any
-    ) -> Call:
-        """Make a call, and derive its lock key with an empty prefix.
-
-        Raises:
-            KeyDerivationError: An argument has no lock key, or the idempotency key is empty.
-        """
-        if options.lock_idempotency_key and options.lock_args is not None:
-            options.idempotency_digest(args, kwargs)  # only to check it, as the lock key does not
-        key = options.key("", args, kwargs)
-        arguments_key = key
-        if options.lock_headers:
-            key = key_with_headers(key, options.header_values(headers))
-            if options.lacks_headers(headers):
-                key = ""
-        return cls(options, key, args, kwargs, arguments_key=arguments_key)
-
-    def final_key(self, headers: Any) -> str:
-        """Its lock key, if no further header is added to these."""
-        return self.key or key_with_headers(self.arguments_key, self.options.header_values(headers))
-
-    @property
-    def is_to_be_reserved(self) -> bool:
-        """Whether the task's ``lock_scope`` deduplicates calls here, and the key is known."""
-        return self.options.lock_scope in DEDUPLICATING_SCOPES and bool(self.key)
-
-    def claimant(
-        self, lock_key: str, task_id: str, is_result_ignored: bool, may_expire: bool
-    ) -> QueuedCall:
-        """How this call identifies itself to the store when it is reserved for this lock.
-
-        That includes whether its result is ignored, and whether its message may expire.
-        """
-        # The fingerprint may reuse the digest of the arguments that is in the key. So pass no
-        # pinned key: the first attempt may have had other arguments.
-        key = "" if self.is_key_pinned else self.key
-        fingerprint = self.options.call_fingerprint(
-            key, self.args, self.kwargs, is_result_ignored, may_expire
-        )
-        claimant = QueuedCall(
-            task_id_str(task_id), socket.gethostname(), os.getpid(), call=fingerprint
-        )
-        # If so, the store reserves only the call's own key, even if the lock key is free.
-        claimant.leaves_lock_free = self.options.reserves_only_call
-        digest = fingerprint.lstrip(UNSTORED + UNSURE)  # flags: result ignored, may expire
-        if digest:
-            claimant.own_key = first_call_key(lock_key, digest)
-            # If so, any call with this lock makes this one a duplicate, and not only an equal one.
-            claimant.yields_to_any = self.options.policy.drops_duplicates
-        return claimant
-
-
-class PublishHooks:
-    """How a feature takes part in a publish, in the process of the caller."""
-
-    def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
-        """A call or a retry is about to be published. The feature may add to its headers."""
-
-    def message_options(
-        self,
-        task: Any,  # noqa: ARG002
-        call: Call,  # noqa: ARG002
-        message: Mapping[str, Any],
-    ) -> Mapping[str, Any]:
-        """The options of ``apply_async`` to publish with: ``message``, or a changed copy."""
-        return message
-
-
-def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
-    """Whether the caller can save itself deriving the lock key.
-
-    Normally it derives the key to reject bad arguments early. Plain values are never rejected.
-    """
-    if options.lock_scope in DEDUPLICATING_SCOPES or options.hooks(PublishHooks):
-        return False  # the caller itself uses the key
-    if options.effective_lock_args is not None or options.lock_headers:
-        return False
-    if type(args) not in (tuple, list) or type(kwargs) is not dict:
-        return False
-    if "__type__" in kwargs:  # Celery's JSON may take these keywords for one typed value
-        return False
-    values = *args, *kwargs.values()
-    for value in values:
-        if type(value) is int and value.bit_length() > 64:
-            return False  # one with thousands of digits has no key
-    return are_plain(values)
-
-
-def with_message_id(message: Mapping[str, Any]) -> dict[str, Any]:
-    """A message's options with an id, which all copies of this message and no other will have."""
-    return {**message, "message_id": message.get("message_id") or new_message_id()}
-
-
-def is_always_published(message: Mapping[str, Any]) -> bool:
-    """Whether a call is published in any case, so that only its run asks for the lock.
-
-    That is so for these calls:
-
-    - A member of a canvas: without it, the canvas would hang.
-    - A call with links: they would be lost.
-    - A call whose caller names the task id, and so wants that run.
-
-    Args:
-        message: The options of ``apply_async``, ``task_id``, ``link`` and ``link_error`` included.
-    """
-    for name in _CANVAS_OPTIONS:
-        if message.get(name) is not None:
-            return True
-    return bool(message.get("task_id") or message.get("link") or message.get("link_error"))
-
-
-def _can_reserve(app: Any, options: LockOptions) -> bool:
+def can_reserve(app: Any, options: LockOptions) -> bool:
     """Whether calls wait in a queue, for a worker that has this store and frees the reservation."""
     timetable = TIMETABLE.get(app)
     if timetable and timetable.is_queueing:  # only in a user's tests
@@ -208,55 +62,16 @@ def _can_reserve(app: Any, options: LockOptions) -> bool:
     return AppLocks.of(app).store.is_shared_between_processes
 
 
-def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..., Any]) -> Any:
-    """Publish a call, unless its lock begins at the publish and an earlier run covers it.
-
-    Args:
-        task: The task.
-        call: The call.
-        message: The options of ``apply_async``, without ``args`` and ``kwargs``.
-        send: Publishes the call. Takes such options.
-
-    Returns:
-        The result of the new run; or that of the earlier run, with ``is_duplicate`` and ``holder``.
-
-    Raises:
-        DuplicateTaskError: The call is a duplicate, and the policy is "fail".
-    """
-    features = call.options.hooks(PublishHooks)
-    if features:
-        headers = dict(message.get("headers") or {})
-        for feature in features:
-            feature.on_publish(call, headers)
-            message = feature.message_options(task, call, message)
-        message = {**message, "headers": headers}
-    if call.options.answers_late_repeats:  # it has a duplicate window, which delay() checks
-        message = with_message_id(message)  # _due_time() reads the time of the publish from the id
-
-    def send_with_id(**more: Any) -> Any:
-        return send(**with_message_id({**message, **more}))
-
-    if not call.is_to_be_reserved:
-        return send_with_id()
-    if is_always_published(message):
-        if has_just_revoked() and _follows_revoked(task, call):
-            message = _never_skipped(message)
-        return send_with_id()
-    if not (_can_reserve(task.app, call.options) and can_deduplicate(task)):
-        return send_with_id()
-    return _reserve_and_send(task, call, message, send_with_id)
-
-
-def _follows_revoked(task: Any, call: Call) -> bool:
+def follows_revoked(task: Any, call: Call) -> bool:
     """Whether a revoked call has the lock, which a worker may not know yet. If so, free it."""
     options = call.options
     may_be_dropped = options.lock_scope == "one_in_total" and options.on_conflict != "wait"
-    if call.is_sent_by_worker or not may_be_dropped or not _can_reserve(task.app, options):
+    if call.is_sent_by_worker or not may_be_dropped or not can_reserve(task.app, options):
         return False
     locks = AppLocks.of(task.app)
     key = locks.address.key_prefix + call.key
     try:
-        holder = locks.hangs.call(key, partial(locks.store.holder, key))
+        holder = locks.breaker.call(key, partial(locks.store.holder, key))
     except StoreError:
         return False  # the worker checks the holder when the store is back
     if holder is None or not is_revoked(locks, holder, is_running=holder.state == "held"):
@@ -265,13 +80,13 @@ def _follows_revoked(task: Any, call: Call) -> bool:
     return True
 
 
-def _never_skipped(message: Mapping[str, Any]) -> dict[str, Any]:
+def never_skipped(message: Mapping[str, Any]) -> dict[str, Any]:
     """The options of a call that counts as requeued, so that it waits for its lock (R5)."""
     headers = {**(message.get("headers") or {}), HEADER: NEVER.next_header()}
     return {**message, "headers": headers}
 
 
-def _reserve_and_send(
+def reserve_and_send(
     task: Any, call: Call, message: Mapping[str, Any], send: Callable[..., Any]
 ) -> Any:
     """Reserve the call under a new task id, publish it, and return its result.
@@ -290,12 +105,12 @@ def _reserve_and_send(
         lock_key,
         task_id,
         is_result_ignored=ignores_result(task, message),
-        may_expire=_may_expire(task, message),
+        may_expire=may_expire(task, message),
     )
     is_inner_lock = lock_key != named_key  # it may be on another server than the window's record
     if call.options.answers_late_repeats and claimant.own_key and not is_inner_lock:
         record_key = success_key(lock_key, key_digest(claimant.own_key))
-        due_us = round(_due_time(task, message) * 1_000_000)
+        due_us = round(due_time(task, message) * 1_000_000)
         claimant.window = new_window(call.options, record_key, due_us)
     keys = claimant.possible_keys(key)  # until the store has said which it has reserved
     if not keys:  # it may reserve only a key of its own, but its arguments have no digest
@@ -314,7 +129,7 @@ def _reserve_and_send(
     else:
         locks.outages.record_success(key)
         if claimant.follows_revoked:
-            message = _never_skipped(message)
+            message = never_skipped(message)
         if reservation is None:  # no key is free, but this call is no duplicate
             return send(**message)
         if not reservation.is_reserved:
@@ -367,29 +182,6 @@ def reserved_key(options: LockOptions, lock_key: str) -> str:
     return lock_key
 
 
-def seconds_until(app: Any, eta: Any, countdown: Any) -> float:
-    """Seconds until a message with these options is due, as Celery reads them."""
-    if countdown:  # with a countdown of 0, Celery keeps the eta
-        return max(0.0, float(countdown))
-    if eta is None:
-        return 0.0
-    return _seconds_until_moment(app, eta)
-
-
-def _seconds_until_moment(app: Any, moment: Any) -> float:
-    """Seconds from now to a datetime or an ISO 8601 string; 0.0 if that is in the past."""
-    if not isinstance(moment, datetime):
-        moment = maybe_iso8601(moment)
-    moment = maybe_make_aware(moment, app.timezone)
-    return max(0.0, float((moment - datetime.now(timezone.utc)).total_seconds()))
-
-
-def _due_time(task: Any, message: Mapping[str, Any]) -> float:
-    """When the call of a message with an id is due, in seconds since the epoch."""
-    published_at = publish_time(read_message_id(message)) or time.time()
-    return published_at + seconds_until(task.app, message.get("eta"), message.get("countdown"))
-
-
 def _reservation_ttl(task: Any, options: LockOptions, message: Mapping[str, Any]) -> float:
     """Seconds that a reservation lives if its message is lost."""
     seconds = seconds_until(task.app, message.get("eta"), message.get("countdown"))
@@ -398,25 +190,11 @@ def _reservation_ttl(task: Any, options: LockOptions, message: Mapping[str, Any]
     return min(seconds, seconds_to_expiry(task, message), LONGEST)
 
 
-def seconds_to_expiry(task: Any, message: Mapping[str, Any]) -> float:
-    """Seconds until a message with these options expires; infinite if it does not."""
-    expires = message.get("expires", task.expires)
-    if expires is None:
-        return math.inf
-    if isinstance(expires, (int, float)):
-        return float(expires)
-    return _seconds_until_moment(task.app, expires)
-
-
 def _new_task_id() -> str:
     """A random UUID of version 4. With ``celery.uuid()``, a duplicate takes 5 % longer."""
     text = os.urandom(16).hex()
     variant = "89ab"[int(text[16], 16) % 4]
     return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{variant}{text[17:20]}-{text[20:]}"
-
-
-def _may_expire(task: Any, message: Mapping[str, Any]) -> bool:
-    return message.get("expires", task.expires) is not None
 
 
 def _reserve(
@@ -435,7 +213,9 @@ def _reserve(
     give_up_at = time.monotonic() + RELEASE_TIMEOUT
     while True:
         reserve = partial(locks.store.reserve, key, claimant, seconds)
-        reservation = locks.hangs.call(key, reserve)  # raises at once if the store is known to hang
+        reservation = locks.breaker.call(
+            key, reserve
+        )  # raises at once if the store is known to hang
         holder = reservation.holder
         if reservation.is_reserved:
             return reservation
@@ -499,7 +279,7 @@ def _is_duplicate_of_holder(
         return False  # a run may publish its own successor
     holder_may_expire = not refusal.is_sure
     will_holder_run = refusal.is_running or not holder_may_expire
-    if not will_holder_run and not _may_expire(task, message):
+    if not will_holder_run and not may_expire(task, message):
         return False  # the earlier run may never start, and this call has to run
     return options.on_conflict == "fail" or _can_get_holders_result(task, message, refusal)
 

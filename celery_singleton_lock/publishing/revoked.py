@@ -159,7 +159,9 @@ def _read(locks: AppLocks, store: RunsOperations, known: _Known, entry: str) -> 
     asked_at = time.monotonic()
     known.is_reading = True
     try:
-        answers = locks.hangs.call(keys[0], partial(store.run_operations, READ, keys, **arguments))
+        answers = locks.breaker.call(
+            keys[0], partial(store.run_operations, READ, keys, **arguments)
+        )
     except StoreError:  # locks work without the record, which an ACL may forbid
         return _Known(asked_at=asked_at)
     # If a set had more new revokes than were read, one of the others may be of a known entry.

@@ -31,8 +31,8 @@ from ..escaping import escape
 from ..locking.stores.base import Claimant, DelayedCall
 from ..locking.stores.memory import MemoryStore
 from ..messages.headers import DUE, read_reserved_key
+from ..messages.timing import seconds_until
 from ..options.lock_options import ignores_result
-from ..publishing.reservations import seconds_until
 from ..signals import lock_refused
 
 #: How often a call may be put off during one ``get()``, which would otherwise never return.

@@ -185,7 +185,7 @@ class BaseRequest(ReportingRequest):
         locks = AppLocks.of(self.app)
         key, owner_token, ttl = claim
         release = partial(locks.store.release, key, owner_token, may_wait=True, mark=mark)
-        return locks.hangs.call_until_answered(key, release, ttl)
+        return locks.breaker.call_until_answered(key, release, ttl)
 
     def free_kept_locks(self, is_retried: bool = False) -> None:
         """Free what is kept for this run, or for its retry, because that will not start."""

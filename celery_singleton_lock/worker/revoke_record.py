@@ -120,7 +120,7 @@ class RevokeRecord:
         """Read what was revoked while this worker was not connected."""
         self._is_retry_due = False  # Celery has dropped the timers of the last connection
         self._locks.shared.status.lacks_revokes = True
-        is_hanging = self._locks.hangs.is_hanging(revoked_key(self._locks.address.key_prefix))
+        is_hanging = self._locks.breaker.is_hanging(revoked_key(self._locks.address.key_prefix))
         self._update(0.0 if is_hanging else LONGEST_WAIT)
 
     def on_fetch(self) -> None:

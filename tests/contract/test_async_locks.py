@@ -18,7 +18,7 @@ import pytest
 from celery import Celery
 
 from celery_singleton_lock import ConfigurationError, LockHeldError, StoreError, lock, locks
-from celery_singleton_lock.app import hangs, manual_wait
+from celery_singleton_lock.app import circuit_breaker, manual_wait
 from celery_singleton_lock.app import locks as app_locks
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.testing import store_away
@@ -169,8 +169,8 @@ def test_an_inner_lock_is_served_in_order_while_all_threads_wait_for_the_outer_o
 def is_back(app, store, monkeypatch):
     """Each failure counts as a timeout, and the store answers no probe until this is set."""
     is_back = threading.Event()
-    monkeypatch.setattr(hangs, "SLOW", 1e-9)
-    monkeypatch.setattr(AppLocks.of(app).hangs, "_store", store)
+    monkeypatch.setattr(circuit_breaker, "SLOW", 1e-9)
+    monkeypatch.setattr(AppLocks.of(app).breaker, "_store", store)
     monkeypatch.setattr(store, "renew", lambda *_: is_back.wait(DEADLINE))
     yield is_back
     is_back.set()

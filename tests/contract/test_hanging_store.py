@@ -12,8 +12,8 @@ import pytest
 from celery import Celery
 
 from celery_singleton_lock import SingletonTask, StoreError
-from celery_singleton_lock.app import hangs
-from celery_singleton_lock.app.hangs import Hangs
+from celery_singleton_lock.app import circuit_breaker
+from celery_singleton_lock.app.circuit_breaker import CircuitBreaker
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.app.shared_memory import SharedMemory
 from celery_singleton_lock.locking.keys import bucket_keys, bucket_of
@@ -78,8 +78,8 @@ def test_one_publish_asks_so_a_plain_task_that_sends_calls_is_not_held_up(sync, 
 
 
 def test_all_processes_spare_the_server_that_hangs_and_use_the_others(monkeypatch):
-    monkeypatch.setattr(hangs, "SLOW", 1e-9)
-    monkeypatch.setattr(hangs, "GRACE", DEADLINE)
+    monkeypatch.setattr(circuit_breaker, "SLOW", 1e-9)
+    monkeypatch.setattr(circuit_breaker, "GRACE", DEADLINE)
     answers = threading.Event()
     cluster = SimpleNamespace(
         server_of=lambda key: bucket_of(key) % 2,
@@ -87,7 +87,7 @@ def test_all_processes_spare_the_server_that_hangs_and_use_the_others(monkeypatc
         renew=Mock(side_effect=lambda *_: answers.wait(DEADLINE)),
     )
     shared, keys = SharedMemory(), bucket_keys("")
-    one, other = Hangs(cluster, "", shared), Hangs(cluster, "", shared)
+    one, other = CircuitBreaker(cluster, "", shared), CircuitBreaker(cluster, "", shared)
 
     with pytest.raises(StoreError):
         one.call(keys[2], Mock(side_effect=StoreError("timeout")))
@@ -112,7 +112,7 @@ def test_one_manual_lock_asks_and_none_is_left_over(sync, private_server):
 
 
 def test_a_retry_ends_with_its_answer_or_its_time_and_holds_up_no_other(caplog):
-    one = Hangs(Mock(), "", SharedMemory())
+    one = CircuitBreaker(Mock(), "", SharedMemory())
     lost = StoreError("the reply was lost")
     hopeless = Mock(side_effect=lost)
     late = Mock(side_effect=[lost, lost, True])
@@ -128,7 +128,7 @@ def test_a_retry_ends_with_its_answer_or_its_time_and_holds_up_no_other(caplog):
 
 def test_a_server_that_is_down_gets_only_probes_however_many_releases_wait():
     store = Mock(renew=Mock(side_effect=StoreError("connection refused")))
-    one = Hangs(store, "", SharedMemory())
+    one = CircuitBreaker(store, "", SharedMemory())
     release = Mock(side_effect=StoreError("connection refused"))
     for _ in range(100):
         with pytest.raises(StoreError):

@@ -132,7 +132,7 @@ def test_what_redis_has_missed_is_sent_when_it_is_back(office, server, ending, h
 
     server.restart()
 
-    wait_until(lambda: not AppLocks.of(office.app).hangs._awaited, "no retry is left")
+    wait_until(lambda: not AppLocks.of(office.app).breaker._awaited, "no retry is left")
     assert office.buy.holder("gig", 0) is None
     if has_succeeded:
         assert is_repeat_skipped(office)
@@ -144,9 +144,9 @@ SCRIPT = """
 import sys
 from celery import Celery
 from celery_singleton_lock import lock
-from celery_singleton_lock.app import hangs
+from celery_singleton_lock.app import circuit_breaker
 
-hangs.LONGEST_WAIT_AT_EXIT = 120  # a busy machine may need long to start Redis
+circuit_breaker.LONGEST_WAIT_AT_EXIT = 120  # a busy machine may need long to start Redis
 with lock(Celery(changes={"singleton_store_url": sys.argv[1]}), "report"):
     input("locked\\n")
 print("done", flush=True)

@@ -235,7 +235,7 @@ def test_a_lock_whose_release_is_never_retried_keeps_calls_out_for_its_ttl_and_n
         return sku
 
     locks.store = store
-    locks.hangs._wait_in_thread = lambda *_: None  # as if its process had been killed
+    locks.breaker._wait_in_thread = lambda *_: None  # as if its process had been killed
     task = a_task(app, body, lock_min_hold_from_start=minimum_hold)
     assert task.delay("anvil").get() == "anvil"
     store.is_down = False

@@ -17,7 +17,7 @@ from celery import Celery
 import celery_singleton_lock
 from celery_singleton_lock import LockEvent, forks, lock, lock_acquired, lock_refused, prometheus
 from celery_singleton_lock.app.background import BackgroundJobs
-from celery_singleton_lock.app.hangs import Hangs
+from celery_singleton_lock.app.circuit_breaker import CircuitBreaker
 from celery_singleton_lock.app.hooks import LockKeys
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.app.manual_wait import AsyncWait
@@ -105,13 +105,13 @@ def renewing():
 
 
 def probing():
-    class Unprobed(Hangs):
+    class Unprobed(CircuitBreaker):
         def _wait(self, server, key):
             pass
 
-    hangs = Unprobed(MemoryStore(), "", SharedMemory())
-    hangs._wait_in_thread(KEY)
-    return lambda: (partial(hangs._wait_in_thread, KEY), hangs)
+    breaker = Unprobed(MemoryStore(), "", SharedMemory())
+    breaker._wait_in_thread(KEY)
+    return lambda: (partial(breaker._wait_in_thread, KEY), breaker)
 
 
 def handing_back():
@@ -356,7 +356,7 @@ def listing_waiting_messages():
 
 #: Where a mutex is, and what takes it.
 OPERATIONS = {
-    ("app/hangs.py", "_mutex"): probing,
+    ("app/circuit_breaker.py", "_mutex"): probing,
     ("app/background.py", "_starting"): running_in_background,
     ("app/manual_wait.py", "_mutex"): asking_for_a_coroutine,
     ("forks.py", "_mutex"): blocking_forks,

@@ -13,7 +13,7 @@ import celery
 import pytest
 import redis
 
-from celery_singleton_lock.app.hangs import PROBE_INTERVAL
+from celery_singleton_lock.app.circuit_breaker import PROBE_INTERVAL
 from celery_singleton_lock.messages.headers import RESERVED
 from redis_server import RedisServer
 from support.apps import worker_app

@@ -16,10 +16,10 @@ from ...locking.keys import lock_name_of
 from ...locking.stores.workflows import Workflow, step_name
 from ...messages.delivery import new_message_id
 from ...messages.headers import AFTER, PINNED_KEY
+from ...messages.timing import seconds_until
 from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
 from ...publishing.calls import make_call
-from ...publishing.reservations import seconds_until
 from .header import CHORD_UNLOCK, HEADER, MOST_NESTED, Sent, choose_keys
 from .members import Member, current_members
 

@@ -70,7 +70,7 @@ class OutageRetries:
             return
         self._has_timer = True
         if self._locks.shared.status.is_failing and not self._has_to_leave(due):
-            self._locks.hangs.watch_all()
+            self._locks.breaker.watch_all()
             self._consumer.timer.call_after(TRY_EVERY, self._send_next)
         else:
             self._keep_loop_awake()

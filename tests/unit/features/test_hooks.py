@@ -19,7 +19,7 @@ from celery_singleton_lock.locking.stores.operations import Operation
 from celery_singleton_lock.options import registry
 from celery_singleton_lock.options.policies import POLICIES, Policy, Skip
 from celery_singleton_lock.options.registry import Feature, register
-from celery_singleton_lock.publishing.reservations import PublishHooks
+from celery_singleton_lock.publishing.publish import PublishHooks
 from celery_singleton_lock.testing import store_away
 from support.unit.messages import Hands
 

@@ -21,7 +21,8 @@ from kombu.utils.json import register_type
 import golden_calls
 from celery_singleton_lock.errors import ConfigurationError, KeyDerivationError
 from celery_singleton_lock.locking.binding import Parameters
-from celery_singleton_lock.locking.keys import BUCKETS, call_digest, call_key, check_key_prefix
+from celery_singleton_lock.locking.derivation import call_digest, call_key
+from celery_singleton_lock.locking.keys import BUCKETS, check_key_prefix
 from golden_calls import Colour, Level, Size, decrement, every_kind, f, key, of_value
 from support.unit.call_strategies import P, calls, signatures
 

@@ -46,11 +46,9 @@ class Acquirer:
         The run's reservation is deleted if it gets the lock, and prolonged if it is refused.
         """
         key = request.key
-        # No reservation, generation, mark or window.
-        is_plain = not (any(request[5:]) or isinstance(request.claimant, Attempt))
         is_in_use = key in self._entries.by_key or key in self._lines.by_key
         refusal = partial(self._admission.refusal, key, request.owner_token)
-        if is_plain and not is_in_use and not refusal():  # the usual case
+        if request.is_plain and not is_in_use and not refusal():  # the usual case
             return Acquisition(True, self._take(None, request, self._clock()).holder, self._epoch)
         own = self._entries.of_owner(key, request.owner_token)
         is_started_again = own and not own.heir and own.holder.pid != request.claimant.pid

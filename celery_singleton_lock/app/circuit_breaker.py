@@ -1,8 +1,8 @@
-"""Has a thread wait for a store that hangs or is down, so that callers need not.
+"""A circuit breaker and a retry queue, so that callers need not wait for a store that hangs.
 
 After one slow failure, no process of the worker asks that server for a new lock, so other tasks
 keep their slots (R13). Renewals and a run's release are always sent, because a held lock depends on
-them. The same thread sends each release again that has got no answer (R15).
+them. A thread probes the server, and sends each release again that has got no answer (R15).
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ class _Retry(NamedTuple):
     give_up_at: float
 
 
-class Hangs:
-    """Knows which servers of a store hang. In a cluster, the others are used as before."""
+class CircuitBreaker:
+    """Is open for each server of a store that hangs. In a cluster, the others are still used."""
 
     def __init__(self, store: LockStore, key_prefix: str, shared: SharedMemory) -> None:
         self._store = store
