@@ -20,6 +20,7 @@ from datetime import datetime, timezone
 from typing import Any
 
 from .escaping import LONGEST_TEXT, escape, shorten
+from .phrases import STARTED_AT, SUCCEEDED_AS
 
 __all__ = [
     "ConfigurationError",
@@ -31,10 +32,6 @@ __all__ = [
     "SingletonError",
     "StoreError",
 ]
-
-#: In the text of a ``StoreError`` if the server could not be reached. The check at a worker's start
-#: chooses its advice by these words.
-NO_ANSWER = "did not answer"
 
 
 @dataclass(frozen=True)
@@ -66,13 +63,16 @@ class Holder:
     ttl_left: float | None = field(default=None, compare=False)
 
     def __str__(self) -> str:
+        return self._describe(paused="a pause")
+
+    def _describe(self, paused: str) -> str:
         since = datetime.fromtimestamp(self.since, timezone.utc).isoformat(" ", "seconds")
         if self.state == "paused":
-            text = f"a pause by {self.worker}, since {since}"
+            text = f"{paused} by {self.worker}, since {since}"
         elif self.state == "rate_limited":
             text = f"its rate limit ({self.worker}); next start in {self.ttl_left or 0:.1f} s"
         elif self.state == "succeeded":  # its worker is unknown if that has crashed
-            text = f"task {self.task_id}, which started at {since}"
+            text = f"task {self.task_id}, {STARTED_AT} {since}"
         elif self.state == "reserved":  # then `worker` is the host that has published the run
             text = f"task {self.task_id}, published by {self.worker}, since {since}"
         else:
@@ -82,12 +82,12 @@ class Holder:
     def how_held(self) -> str:
         """Describe how the lock is held, such as ``held by task …`` or ``reserved for task …``."""
         if self.state == "paused":
-            return str(self).replace("a pause by", "paused by", 1)
+            return self._describe(paused="paused")
         links = {
             "reserved": "reserved for",
             "kept": "still locked after the end of",
             "rate_limited": "at",
-            "succeeded": "succeeded as",
+            "succeeded": SUCCEEDED_AS,
         }
         return f"{links.get(self.state or '', 'held by')} {self}"
 
@@ -184,3 +184,5 @@ class StoreError(SingletonError):
         super().__init__(message)
         self.is_unsent = is_unsent
         self.is_refused = is_refused
+        #: Whether Redis was tried in vain. If so, a starting worker advises to check the address.
+        self._is_unanswered = False

@@ -77,7 +77,8 @@ class SingletonTask(CeleryTask):
     make side effects exactly-once: a task can be killed after it has sent an e-mail, and then run
     again.
 
-    An invalid value or a misspelt option raises ``ConfigurationError`` when Celery binds the task.
+    An invalid value raises ``ConfigurationError`` when Celery binds the task. A misspelt option may
+    only cause a warning when a worker starts, because a task can have attributes of its own.
     """
 
     #: The arguments that identify the lock: one name, several names, or a callable that receives

@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 
 from celery.signals import worker_process_shutdown
 
-from ..errors import NO_ANSWER, StoreError
+from ..errors import StoreError
 from ..escaping import get_logger
 from ..locking.keys import bucket_keys, bucket_of
 from ..locking.stores.base import LockStore
@@ -67,7 +67,7 @@ class CircuitBreaker:
             StoreError: The operation has failed, or was not tried because the server hangs.
         """
         if self._shared.status.has_hung and self.is_hanging(key):
-            message = f"The lock store {self._store} {NO_ANSWER} a moment ago, and still hangs"
+            message = f"The lock store {self._store} did not answer a moment ago, and still hangs"
             raise StoreError(message, is_unsent=True)
         asked_at = time.monotonic()
         try:

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from celery.utils.dispatch import Signal
 from celery.worker import state as worker_state
 
-from ..errors import NO_ANSWER, ConfigurationError, StoreError
+from ..errors import ConfigurationError, StoreError
 from ..escaping import get_logger, shorten, task_id_str
 from ..locking.child_lease import ChildLease, RunInChild
 from ..locking.polling import Poller
@@ -207,7 +207,7 @@ class AppLocks:
                 raise self.address.fallback_error
             self.shared.status.clock_ahead = rehearse(self.store, self.address.key_prefix, locks)
         except StoreError as error:
-            is_down = NO_ANSWER in str(error)  # other errors name their remedy
+            is_down = error._is_unanswered  # other errors name their remedy
             remedy = "check that Redis is reachable there" if is_down else "fix the problem above"
             raise StoreError(
                 f"{error}. The address comes from {self.address.origin}: {remedy}, or set "

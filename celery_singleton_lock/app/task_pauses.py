@@ -27,9 +27,9 @@ from ..locking.keys import (
 )
 from ..locking.stores.base import LockStatus
 from ..options.lock_options import LockOptions
+from ..phrases import FOR_WHOLE_TASK
 from .locks import AppLocks
 
-MARKER = ", for all of "
 #: Seconds. Redis takes no shorter ttl.
 _SHORTEST = 0.001
 
@@ -49,8 +49,8 @@ class TaskPause(NamedTuple):
 
 
 def is_of_task(pause: Holder | None) -> bool:
-    """Whether this is the pause of a whole task, or a copy of one."""
-    return pause is not None and MARKER in pause.worker.partition(": ")[0]  # before the reason
+    """Whether this is the pause of a whole task, or a copy of one. Its reason is not read."""
+    return pause is not None and FOR_WHOLE_TASK in pause.worker.partition(": ")[0]
 
 
 def is_lock(status: LockStatus) -> bool:
@@ -135,7 +135,7 @@ class TaskPauses:
         self._store.pause(key, pause.worker, pause.pid, pause.ttl_left or _SHORTEST)
 
     def pause(self, lock_name: str, paused_by: str, seconds: float) -> None:
-        """Pause all locks of that name. ``paused_by`` must have the :data:`MARKER`."""
+        """Pause all locks of that name. ``paused_by`` must have the words ``FOR_WHOLE_TASK``."""
         if not self._store.knows_wildcards:
             raise ConfigurationError(
                 f"The lock store {self._store} cannot pause all locks of {lock_name} (its "

@@ -19,6 +19,7 @@ from ..escaping import get_logger
 from ..locking.stores.limits import ChangesLimits
 from ..options.limits import read_duration
 from ..options.lock_options import parse_seconds
+from ..phrases import CALLED_BACK_OFF
 from .run import Run
 
 logger = get_logger(__name__)
@@ -69,7 +70,7 @@ def _pause(run: Run, seconds: float) -> None:
             f"back_off() needs a lock store with knows_overrides = True, and {store} does not "
             "have that. Set singleton_store_url to a Redis URL"
         )
-    paused_by = f"{run.claimant().worker}: task {run.id} called back_off()"
+    paused_by = f"{run.claimant().worker}: task {run.id} {CALLED_BACK_OFF}"
     key = run.named_key
     try:
         store.back_off(key, paused_by, os.getpid(), seconds)

@@ -44,12 +44,12 @@ from ..inspection.rows import oldest_first
 from ..inspection.snapshots import LockSnapshot, with_limits
 from ..locking.keys import is_wildcard, lock_name_of
 from ..options.names import add_namespace
+from ..phrases import IGNORED_LIMITS, NO_TIME_LIMIT
 from ..worker.brokers import sqs
 from ..worker.brokers.access import default_queue, known_queues
 from ..worker.diagnostics import PACKAGES
 from ..worker.pools import Pool
 from ..worker.startup_warnings import (
-    IGNORED_LIMITS,
     tasks_that_lock,
     warnings_on_missing_time_limits,
     warnings_on_setup,
@@ -272,7 +272,7 @@ def _missing_time_limits(app: Any, fleet: Fleet, pools: Mapping[str, Pool]) -> d
     workers_by_line = defaultdict(list)
     for worker, pool in pools.items():
         setup = fleet.setups.get(worker, {})
-        has_warned = any(line.startswith("No time limit") for line in setup.get("concerns", ()))
+        has_warned = any(line.startswith(NO_TIME_LIMIT) for line in setup.get("concerns", ()))
         has_checked = has_warned and pool.name == "prefork"
         if not has_checked and not _time_limit(app, setup, pool):
             tasks = [task for task in tasks_that_lock(app) if fleet.tasks[worker].get(task.name)]

@@ -21,7 +21,7 @@ from ..inspection.snapshots import LockSnapshot, lock_snapshot, with_limits
 from ..locking.keys import is_wildcard, lock_name_of
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import Rate
-from ..options.limits import INFINITE, parse_limit, parse_rates
+from ..options.limits import INFINITE, parse_limit, parse_rate_flag, parse_rates
 from ..options.lock_options import LockOptions
 from ..options.signatures import first_name
 from .common import Subcommand, command_error, refusal_as_error, timeout
@@ -99,12 +99,10 @@ def limit(
     if not (reset or rate or new_limit):
         raise click.UsageError("Pass a new limit (such as 20), a rate (--rate 50/m), or --reset")
     try:
-        # One by one, because a hint for several would be a tuple, which --rate does not take.
-        each = [parsed for text in rate for parsed in parse_rates(text, "--rate")]
+        each = [parse_rate_flag(text) for text in rate]
         rates = parse_rates(each, "--rate", may_be_empty=True)
     except ConfigurationError as error:
-        message = str(error).replace(", or a tuple of them", "")
-        raise click.UsageError(escape(message)) from error
+        raise click.UsageError(escape(str(error))) from error
     if not (reset or seconds):
         raise click.UsageError("Overrides are temporary, so pass a duration, such as --for 2h")
     target = parse_target(ctx, lock, arguments)

@@ -17,6 +17,7 @@ from ..inspection.layout import lines, remedy, with_details
 from ..inspection.liveness import RENEWS, RUNS, SILENT, UNKNOWN, RunStates, describe, is_alive
 from ..inspection.snapshots import LockSnapshot, lock_snapshot
 from ..locking.keys import is_success_key
+from ..phrases import STARTED_AT, SUCCEEDED_AS
 from ..worker.remote_command import why_no_remote_control
 from .common import Subcommand, command_error, timeout
 from .fleet import ask_setups, fetch_pools
@@ -24,7 +25,7 @@ from .lookup import choose_holder, find_call_entry, find_held_lock
 from .output import confirm, echo
 
 #: The task id of the run that has succeeded, in the error or the log message of its duplicate.
-_SUCCESS = re.compile(r"already succeeded as task (.+), which started at ")
+_SUCCESS = re.compile(f"{SUCCEEDED_AS} task (.+), {STARTED_AT} ")
 
 
 @click.command(cls=Subcommand, short_help="Force-release a lock.")

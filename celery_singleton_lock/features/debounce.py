@@ -24,7 +24,7 @@ from ..app.locks import AppLocks
 from ..body.conflict import ConflictHandler
 from ..body.run import Run
 from ..body.store_access import call_store
-from ..errors import ConfigurationError, Holder, LockHeldError
+from ..errors import ConfigurationError, Holder
 from ..escaping import get_logger, task_id_str
 from ..locking.keys import sibling_key
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant, DelayedCall
@@ -36,6 +36,7 @@ from ..options.names import declared_option
 from ..options.policies import Superseded
 from ..options.registry import Feature
 from ..options.signatures import first_name
+from ..phrases import LEFT_TO_NEWER
 from ..publishing.calls import Call
 from ..state import StateKey
 from .rerun import Rerun, continue_on_arrival, key_in_main_process, send_callers_key
@@ -65,8 +66,7 @@ _LOGGED_REASONS = StateKey[set[str]](set)
 class Debounced(Superseded):
     """The run is skipped, because a newer call is due soon."""
 
-    # `singleton why`, also of earlier releases, knows a stored result by the last of these words.
-    log_line = "Task %s[%s] skipped: it was debounced, and %s is left to the newer %s"
+    log_line = f"Task %s[%s] skipped: it was debounced, and %s {LEFT_TO_NEWER} %s"
 
 
 class Debounce(Rerun, ReceiveHooks["BaseRequest"]):
@@ -139,11 +139,6 @@ class Debounce(Rerun, ReceiveHooks["BaseRequest"]):
             ConflictHandler(run).end_with(
                 Acquisition(False, newer, is_superseded=True), Debounced()
             )
-
-    def explain_ending(self, error: LockHeldError) -> str:
-        if error.holder and " is left to the newer " in error.message:  # see Debounced
-            return f"it was debounced: the newer task {error.holder.task_id} replaced it"
-        return ""
 
 
 def _log_once(task: Any, why: str) -> None:

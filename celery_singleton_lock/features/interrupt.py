@@ -37,7 +37,7 @@ from ..body.run import Run
 from ..body.store_access import call_store
 from ..callers.outcomes import prepare_skip
 from ..callers.results import DuplicateTaskError, Interrupted
-from ..errors import Holder, LockHeldError
+from ..errors import Holder
 from ..escaping import escape, get_logger, task_id_str
 from ..locking.keys import key_digest, sibling_key
 from ..locking.polling import Poller
@@ -49,6 +49,7 @@ from ..messages.timing import seconds_until
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Requeue, Superseded
 from ..options.signatures import first_name
+from ..phrases import INTERRUPTED_BY, WANTED_BY_NEWER
 from ..publishing.calls import Call
 from .rerun import Rerun, continue_on_arrival, continue_run, key_in_main_process, send_callers_key
 from .workflow.members import all_members
@@ -73,7 +74,7 @@ _watches: ContextVar[tuple[_Watch, ...]] = ContextVar("watches", default=())
 class Outdated(Superseded):
     """The run is skipped, because a worker has received a newer call."""
 
-    log_line = "Task %s[%s] skipped: it is out of date, and %s is wanted by the newer %s"
+    log_line = f"Task %s[%s] skipped: it is out of date, and %s {WANTED_BY_NEWER} %s"
 
 
 class Interrupt(Rerun, ReceiveHooks["BaseRequest"], ConflictHooks):
@@ -177,13 +178,6 @@ class Interrupt(Rerun, ReceiveHooks["BaseRequest"], ConflictHooks):
             if part["task"] == run.task.name:
                 headers = {**(part["options"].get("headers") or {}), REPLACES: replaces}
                 part["options"]["headers"] = headers
-
-    def explain_ending(self, error: LockHeldError) -> str:
-        if error.holder and " was interrupted by " in error.message:
-            return f"it was interrupted by the newer task {error.holder.task_id}"
-        if error.holder and " is wanted by the newer " in error.message:  # see Outdated
-            return f"the newer task {error.holder.task_id} replaced it"
-        return ""
 
 
 def _parts(signature: Any) -> Iterator[Any]:
@@ -390,7 +384,7 @@ def _end_watch(task: Any, retval: Any, **_: Any) -> None:
     _watches.set(tuple(other for other in _watches.get() if other is not watch))
     run.locks.part(_watching_thread).remove(watch)
     if isinstance(retval, Interrupted) and retval.error is None and watch.newer:
-        line = "Task %s[%s] was interrupted by the newer task %s"
+        line = f"Task %s[%s] {INTERRUPTED_BY} the newer task %s"
         log_args = task.name, run.id, escape(watch.newer.task_id)
         logger.info(line, *log_args, extra=run.log_fields)
         error = DuplicateTaskError(line % log_args, watch.newer)

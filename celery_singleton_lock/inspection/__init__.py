@@ -20,7 +20,7 @@ from celery import Task
 
 from ..app.locks import AppLocks
 from ..app.overrides import Overrides, check_can_override, check_lifts_no_rate
-from ..app.task_pauses import MARKER, TaskPauses, find_task_pauses, is_lock
+from ..app.task_pauses import TaskPauses, find_task_pauses, is_lock
 from ..errors import ConfigurationError, Holder
 from ..escaping import escape, get_logger, short_repr, shorten, strip_quotes
 from ..hints import CeleryApp
@@ -31,6 +31,7 @@ from ..locking.stores.terms import Rate
 from ..locking.stores.workflows import KeepsWorkflows, WorkflowStatus
 from ..options.limits import parse_limit, parse_rates
 from ..options.lock_options import parse_seconds
+from ..phrases import FOR_WHOLE_TASK
 
 logger = get_logger(__name__)
 
@@ -170,7 +171,7 @@ class Locks:
         if _is_one_lock(key):
             self._locks.store.pause(key, operator + why, os.getpid(), left)
         elif name := self._task_pauses.resolve_lock_name(key):
-            self._task_pauses.pause(name, f"{operator}{MARKER}{shorten(name)}{why}", left)
+            self._task_pauses.pause(name, f"{operator}{FOR_WHOLE_TASK}{shorten(name)}{why}", left)
         else:
             raise self._unknown(key, "paused")
 

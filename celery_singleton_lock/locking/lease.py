@@ -14,7 +14,7 @@ class Lease(ABC):
 
     If this process is frozen for longer than two thirds of the TTL, another task can acquire the
     lock before ``is_lost`` becomes true. To protect your data from that, store ``fencing_token``
-    with it.
+    with it. A lease cannot be pickled, so give a process pool only that number.
     """
 
     @property

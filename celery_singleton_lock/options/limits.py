@@ -35,7 +35,8 @@ _NUMBER = r"\d+(?:\.\d*)?|\.\d+"
 _SPAN = re.compile(rf"({_NUMBER})\s*([A-Za-z]*)[\s,]*")
 _RATE = re.compile(rf"({_NUMBER})(?:(?:\s*/|\s+per\s)\s*(?:({_NUMBER})\s*)?([A-Za-z]+))?")
 _LIKE_THOUSANDS = re.compile(r"(?<![\d.])([1-9]\d{0,2})\.(\d{3})(?!\d)")
-_SPELLINGS = 'such as "100/m", "10/6s" or "5000/d", or a tuple of them'
+_EXAMPLES = 'such as "100/m", "10/6s" or "5000/d"'
+_SPELLINGS = f"{_EXAMPLES}, or a tuple of them"
 
 
 def read_duration(text: str) -> float | None:
@@ -110,15 +111,21 @@ def parse_rates(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Ra
         raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {short_repr(value)}")
     if any(isinstance(item, str) for item in several):
         warn_of_thousands(*(item if isinstance(item, str) else _spelled(item) for item in several))
-    rates = {_parse_rate(item, origin) for item in several}
+    rates = {_parse_rate(item, origin, _SPELLINGS) for item in several}
     return tuple(sorted(rates, key=lambda rate: (rate.period, rate.starts)))
+
+
+def parse_rate_flag(text: str) -> Rate:
+    """The value of one ``--rate``. Its hints name no tuple, which the flag does not take."""
+    warn_of_thousands(text)
+    return _parse_rate(text, "--rate", _EXAMPLES)
 
 
 def _spelled(rate: Rate) -> str:
     return f"{rate.starts}/{rate.period:f}s"
 
 
-def _parse_rate(value: Any, origin: str) -> Rate:
+def _parse_rate(value: Any, origin: str, spellings: str) -> Rate:
     """One rate. As in Celery's ``rate_limit``, a number without a period is for one second."""
     text = _spelled(value) if isinstance(value, Rate) else value
     if type(text) is int:  # str() refuses a huge one
@@ -127,7 +134,7 @@ def _parse_rate(value: Any, origin: str) -> Rate:
         text = str(text)
     found = _RATE.fullmatch(strip_quotes(text)) if isinstance(text, str) else None
     if not found or math.isnan(unit := _unit(found[3] or "s")):
-        raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {short_repr(value)}")
+        raise ConfigurationError(f"{origin} must be a string {spellings}, not {short_repr(value)}")
     starts = float(found[1])
     period = float(found[2] or 1) * unit
     if 0 < starts < 1:  # "0.5/s" is a start every two seconds

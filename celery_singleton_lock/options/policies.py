@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Union
 
-from ..errors import ConfigurationError, Holder, LockHeldError
+from ..errors import ConfigurationError, Holder
 from ..locking.stores.constants import is_same_task_id
 
 #: Seconds before a run that was requeued tries again: at first, and at most. With Redis
@@ -224,10 +224,6 @@ class Policy:
         if left <= 0:
             return _waited_too_long(conflict)
         return Requeue(countdown=min(conflict.delay, left))
-
-    def explain_ending(self, error: LockHeldError) -> str:
-        """For ``celery singleton why``: this policy's explanation of a stored error; else empty."""
-        return ""
 
     def delay_during_hold(self, delay: float, left: float, min_hold: float) -> float:
         """When a polling run asks again, if the holder's minimum hold ends in ``left`` seconds.

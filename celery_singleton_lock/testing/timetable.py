@@ -33,6 +33,7 @@ from ..locking.stores.memory import MemoryStore
 from ..messages.headers import DUE, read_reserved_key
 from ..messages.timing import seconds_until
 from ..options.lock_options import ignores_result
+from ..phrases import CALLED_BACK_OFF
 from ..signals import lock_refused
 
 #: How often a call may be put off during one ``get()``, which would otherwise never return.
@@ -229,9 +230,8 @@ class Timetable:
         """Whether this run has paused a lock. ``back_off()`` names it in the pause."""
         with suppress(StoreError):
             statuses = self.store.statuses(AppLocks.of(task.app).address.key_prefix)
-            return any(
-                f"task {task_id} " in status.pause.worker for status in statuses if status.pause
-            )
+            pauses = [status.pause for status in statuses if status.pause]
+            return any(pause.worker.endswith(f" {task_id} {CALLED_BACK_OFF}") for pause in pauses)
         return False
 
     def _run_unless_replaced(self, task: Any, call: DelayedCall, run: Callable[[], Any]) -> Any:

@@ -22,6 +22,7 @@ from ..escaping import get_logger
 from ..forks import without_forks
 from ..locking.stores.refusals import error_cause
 from ..options.lock_options import LockOptions
+from ..phrases import NO_CREDENTIALS, NO_SUCH_MASTER, OTHER_MODE, REFUSED, UNFIT
 from . import startup_warnings
 from .pools import has_child_processes
 
@@ -40,11 +41,11 @@ _TRANSIENT_ERRORS = re.compile(
 #: Errors that count as a failure to connect, although a server has answered. Each has a space,
 #: because the text also names the user's hosts and classes, and any single word can be in those.
 _SETUP_ERRORS = re.compile(
-    r"invalid (username-)?password|without any password|has no master named"
+    r"invalid (username-)?password|without any password"
     r"|[Aa]uthentication required|already authenticated"
     r"|SSL: \w*(CERTIFICATE_|WRONG_VERSION_NUMBER)|Protocol Error|DB index|unknown command"
-    r"|is (not )?a (Redis|replica)|returned no credentials"
 )
+_OWN_SETUP_ERRORS = (NO_SUCH_MASTER, NO_CREDENTIALS, OTHER_MODE, *UNFIT.values())
 
 
 def is_outage(error: Exception) -> bool:
@@ -53,8 +54,10 @@ def is_outage(error: Exception) -> bool:
         return False
     text = str(error)
     if error.is_refused:
-        answer = text.split(" refused: ", maxsplit=1)[-1]  # without the server's address
+        answer = text.split(f" {REFUSED} ", maxsplit=1)[-1]  # without the server's address
         return bool(_TRANSIENT_ERRORS.search(answer))
+    if any(phrase in text for phrase in _OWN_SETUP_ERRORS):
+        return False
     return not _SETUP_ERRORS.search(text)
 
 

@@ -30,6 +30,7 @@ from support.contract.restoring_workers import client, new_worker, without_threa
 from support.contract.stopped_stores import new_stopped_store  # noqa: F401
 from support.contract.stopped_time import StoppedTime
 from support.fake_clock import FakeClock
+from support.key_kinds import assert_registered, kinds_of
 from support.patience import have_the_line_live_long
 from support.servers import LEAST_PRIVILEGES, hidden_shards, socket_path
 from support.started.fault_proxy import FaultProxy
@@ -157,7 +158,9 @@ def store_setup(request, monkeypatch):
         servers.empty()
     yield StoreSetup(store, let_time_pass, servers.empty)
     store.close()
+    kinds = kinds_of(key for primary in servers.primaries for key in primary.keys())
     servers.empty()
+    assert_registered(kinds)
 
 
 @pytest.fixture

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 from celery import Celery
 
 from celery_singleton_lock import SingletonTask, StoreError
 from celery_singleton_lock.app.locks import AppLocks
 from redis_server import RedisServer
+from support.key_kinds import REGISTERED
 from support.patience import patient
 from support.servers import LEAST_PRIVILEGES
-from support.store_commands import COMMANDS, PACKAGE
+from support.store_commands import COMMANDS
 
 #: Kind of key → the options of a task that needs it.
 KINDS = {
@@ -26,7 +25,6 @@ KINDS = {
     "called": {"on_conflict": "interrupt"},
     "waiting": {"lock_scope": "workflow", "on_conflict": "wait"},
 }
-#: Kind of key → the feature that has it.
 
 
 @pytest.fixture(scope="module")
@@ -94,9 +92,9 @@ def test_a_command_that_the_server_lacks_is_named(command):
 
 
 def test_each_kind_of_key_that_the_scripts_list_is_tried_here():
-    page = (PACKAGE / "locking" / "stores" / "scripts" / "README.md").read_text("utf-8")
+    of_main_process = {"revoked", "backlogs"}  # locks work without them
 
-    assert {*re.findall(r"`singleton:(?:\{23\}:)?([a-z]+)", page), "1", "check"} == KINDS.keys()
+    assert REGISTERED - of_main_process == KINDS.keys()
 
 
 @pytest.mark.parametrize("kind", KINDS)

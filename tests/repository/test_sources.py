@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import ast
+import re
+import zipfile
 from graphlib import TopologicalSorter
 
 import grimp
 import pytest
 
+from celery_singleton_lock import phrases
+from support.key_kinds import assert_registered
 from support.pages import ROOT
 
 MODULES = {
@@ -109,6 +113,82 @@ def test_no_imports_run_in_a_circle_even_for_annotations():
     in_order = list(TopologicalSorter(imports).static_order())  # its error names the circle
 
     assert len(in_order) == len(MODULES)
+
+
+def key_kinds_in(node):
+    """The kinds of keys that a node builds, with a function of ``keys`` or from a bucket."""
+    match node:
+        case ast.Call(ast.Name("sibling_key" | "message_key"), [_, ast.Constant(kind), *_]):
+            yield kind
+        case ast.Call(ast.Name("sibling_key" | "message_key"), [_, kind, *_]):
+            yield f"{ast.unparse(kind)} (write it as a literal, so that this test can read it)"
+        case ast.Constant(str(text)):
+            yield from re.findall(r"}:([a-z][\w-]*)", text)
+
+
+def test_each_kind_of_key_is_registered():
+    kinds = {
+        kind
+        for path, tree in MODULES.items()
+        if path.name != "rehearsal.py"  # it tries the kinds that it is given
+        for node in ast.walk(tree)
+        for kind in key_kinds_in(node)
+    }
+
+    assert {"burst", "fencing", "done"} < kinds
+    assert_registered(kinds)
+
+
+SEARCHES = {"startswith", "endswith", "removeprefix", "removesuffix", "partition", "rpartition"}
+SEARCHES |= {"split", "find", "replace", "compile", "search", "match", "fullmatch"}
+
+
+#: Lua, OpenSSL, Redis or RabbitMQ writes what is searched for. We just happen to use these too.
+NOT_ONLY_OURS = {"local function", "has expired", "timed out"}
+NOT_ONLY_OURS |= {"uthentication required", "already authenticated"}
+
+
+def searched_texts(node):
+    """The string literals that a node looks for."""
+    match node:
+        case ast.Compare(wanted, [ast.In() | ast.NotIn()]):
+            pass
+        case ast.Call(ast.Attribute(_, method), [wanted, *_]) if method in SEARCHES:
+            pass
+        case _:
+            return []
+    return [part for part in ast.walk(wanted) if isinstance(getattr(part, "value", None), str)]
+
+
+def test_nothing_searches_for_our_own_words_without_a_constant_in_phrases():
+    """The words of Redis and RabbitMQ are theirs, so those may be searched for as they are."""
+    nodes = [
+        node
+        for path, tree in MODULES.items()
+        if "store_suite" not in path.parts
+        for node in ast.walk(tree)
+    ]
+    searched = {text for node in nodes for text in searched_texts(node)}
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    literals = {node for node in nodes if isinstance(node, ast.Constant)}
+    written = "\n".join(str(node.value) for node in literals - searched - docstrings)
+    wanted = {
+        words for text in searched for words in re.findall(r"[A-Za-z]+(?: [a-z]+)+", text.value)
+    }
+
+    assert "max number of clients" in wanted
+    assert {words for words in wanted - NOT_ONLY_OURS if words in written} == set()
+
+
+def test_the_phrases_in_released_data_are_those_of_an_earlier_release():
+    source = (ROOT / "celery_singleton_lock" / "phrases.py").read_text("utf-8")
+    _, released, _ = source.split("\n# --- ")
+    with zipfile.ZipFile(next(ROOT.glob("tests/releases/*/*-0.5.0-*.whl"))) as wheel:
+        code = b"".join(map(wheel.read, wheel.namelist())).decode(errors="replace")
+    names = re.findall(r"^([A-Z_]+) = ", released, re.MULTILINE)
+
+    assert "INTERRUPTED_BY" in names
+    assert [name for name in names if getattr(phrases, name) not in code] == []
 
 
 def assigns_unrelated_values(node):

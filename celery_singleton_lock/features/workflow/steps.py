@@ -36,6 +36,7 @@ from ...messages.copies import done_mark, redelivered_within
 from ...messages.delivery import publish_time
 from ...options.lock_options import is_enabled
 from ...options.policies import SHORTEST_DELAY
+from ...phrases import ITS_WORKFLOW, WORKFLOW_INTERRUPTED
 from .header import CHORD_UNLOCK, HEADER, Sent, read_step_header
 from .members import Member, all_members, first_run_members, set_current
 
@@ -84,7 +85,7 @@ def _revoke_retry_if_interrupted(task: Any) -> None:
 
 def _log_revoked(run: Run, flow: Workflow) -> DuplicateTaskError:
     """Returns what the run's caller gets."""
-    line = "Task %s[%s] was revoked: a newer call has interrupted its workflow %s[%s]"
+    line = f"Task %s[%s] was revoked: {WORKFLOW_INTERRUPTED} {ITS_WORKFLOW} %s[%s]"
     log_args = run.task.name, run.id, flow.task_name, flow.task_id
     logger.info(line, *log_args, extra=log_fields(run.task.name, run.id, flow.key))
     return DuplicateTaskError(line % log_args)
@@ -219,7 +220,7 @@ class _Step:
         if state == "interrupted":
             raise self._interrupted(flow, Skipped("Its workflow was interrupted"))
         error = LeaseLostError(
-            f"Task {task.name}[{run.id}] did not start, because its workflow "
+            f"Task {task.name}[{run.id}] did not start, because {ITS_WORKFLOW} "
             f"{flow.task_name}[{flow.task_id}] has lost the lock {shorten(flow.key)}. Either the "
             "lock was force-released, no step ran within lock_reservation_ttl, or a process was "
             "killed"

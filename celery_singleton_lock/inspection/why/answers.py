@@ -14,7 +14,13 @@ from ...errors import Holder, LeaseLostError, LockHeldError
 from ...locking.keys import lock_of_call
 from ...locking.stores.base import Waiter
 from ...locking.stores.workflows import Step
-from ...options.policies import POLICIES
+from ...phrases import (
+    INTERRUPTED_BY,
+    ITS_WORKFLOW,
+    LEFT_TO_NEWER,
+    WANTED_BY_NEWER,
+    WORKFLOW_INTERRUPTED,
+)
 from ..descriptions import (
     MOST_NAMED,
     age,
@@ -43,7 +49,13 @@ _NO_TRACE = "It may have finished without storing a result, or was never publish
 _WHOLE_ID = "To find a task that has finished, pass its full id"
 _HOW_TO_RUN_ALL = 'If every call has to run, set on_conflict="wait" without a lock_wait_timeout'
 #: The reason in the error of a step that was late, or whose workflow was interrupted.
-_OF_STEP = re.compile(r"((?:a newer call has interrupted )?its workflow .*)")
+_OF_STEP = re.compile(f"((?:{WORKFLOW_INTERRUPTED} )?{ITS_WORKFLOW} .*)")
+#: Words in the error of a task whose work a newer call does → what is said of that task.
+_REPLACED = {
+    LEFT_TO_NEWER: "{outcome} because it was debounced: the newer task {newer} replaced it",
+    WANTED_BY_NEWER: "{outcome} because the newer task {newer} replaced it",
+    INTERRUPTED_BY: "The task was interrupted by the newer task {newer}",  # it has run
+}
 
 
 class Answer(NamedTuple):
@@ -216,15 +228,13 @@ def ended(state: str, value: Any) -> Answer:
         if value.holder and value.holder.state == "succeeded":
             why = f" because an equal call had already {value.holder.how_held()}"
             advice = _how_to_run_again(value.holder)
-        for policy in POLICIES.values():
-            if because := policy.explain_ending(value):
-                why = f" because {because}"
-                advice = ""  # a newer call does its work
-        if why.startswith(" because it was interrupted"):  # it has run, unlike a skipped task
-            outcome = "The task"
-            why = why.removeprefix(" because it")
+        fact = outcome + why
+        for phrase, sentence in _REPLACED.items():
+            if value.holder and f" {phrase} " in value.message:
+                fact = sentence.format(outcome=outcome, newer=value.holder.task_id)
+                advice = ""
         reason = re.search(r" \(([^()]*)\)$", value.message)  # "... (the policy's reason)"
-        text = with_details(outcome + why, f"Reason: {reason[1]}" if reason else "", advice)
+        text = with_details(fact, f"Reason: {reason[1]}" if reason else "", advice)
         more = {"holder": value.holder and vars(value.holder)}
         return Answer("skipped" if state == states.REVOKED else "failed", text, more)
     raised = f" ({type(value).__name__})" if state == states.FAILURE else ""

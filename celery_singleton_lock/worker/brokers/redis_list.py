@@ -50,8 +50,7 @@ NAMED_AT_ONCE = 1000
 LIST_LIVES = 86400
 
 #: Enters the first ``count`` delivery tags with the time of Redis, and removes the others. If any
-#: entries have lapsed, it returns the time up to which they have. The broker allows scripts,
-#: because kombu needs one for its own mutex.
+#: entries have lapsed, it returns the time up to which they have.
 #:
 #: ZREM is the first write, because a full Redis allows that one, and then all that follow.
 #: Otherwise the entries of living workers would lapse while it is full.

@@ -30,6 +30,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.features import interrupt
 from celery_singleton_lock.features.workflow.request import StepRequest
 from celery_singleton_lock.features.workflow.wrapping import wrap
+from celery_singleton_lock.inspection.why import answers
 from celery_singleton_lock.messages.headers import GENERATION
 from celery_singleton_lock.testing import fresh_locks, held, lose, store_away
 from support.unit.messages import Hands
@@ -172,8 +173,11 @@ def test_the_newest_call_stops_the_running_one_and_skips_those_in_between(render
     assert render.ran == [1, 3]
     assert [result.state for result in (first, second, third)] == ["REVOKED", "REVOKED", "SUCCESS"]
     assert first.result.holder.task_id == second.result.holder.task_id == third.id
-    policy = render.task._singleton_options.policy
-    assert all(third.id in policy.explain_ending(result.result) for result in (first, second))
+    said = [answers.ended(result.state, result.result).text for result in (first, second)]
+    assert said == [
+        f"The task was interrupted by the newer task {third.id}",
+        f"The task was skipped because the newer task {third.id} replaced it",
+    ]
 
 
 def test_a_worker_whose_clock_is_a_little_behind_does_not_swap_calls(render):

@@ -15,6 +15,7 @@ from typing import Any
 from redis.credentials import CredentialProvider
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from ....phrases import NO_CREDENTIALS
 from ..base import WrongSpellingError
 
 
@@ -97,7 +98,7 @@ class _GuardedProvider(CredentialProvider):
             is_short = isinstance(found, (tuple, list)) and len(found) in (1, 2)
             if is_short and all(isinstance(secret, (str, bytes)) for secret in found) and found[-1]:
                 return found
-            fault = "returned no credentials. It must return (user, token) or (token,), as strings"
+            fault = f"{NO_CREDENTIALS}. It must return (user, token) or (token,), as strings"
         raise NoCredentialsError(
             f"has no credentials: its credential_provider {self._name} {fault}"
         )

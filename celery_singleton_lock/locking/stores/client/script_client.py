@@ -8,11 +8,12 @@ from typing import Any, TypeVar
 
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
-from ....errors import NO_ANSWER, StoreError
+from ....errors import StoreError
+from ....phrases import REFUSED, UNFIT
 from ..base import ANNOUNCED_WITHIN
 from ..scripts import Arrange, Script
 from .cluster import cluster_refusal
-from .connections import UNFIT, NotConfirmedError, NotConnectedError, ScriptCall, UnfitServerError
+from .connections import NotConfirmedError, NotConnectedError, ScriptCall, UnfitServerError
 from .credentials import NoCredentialsError
 from .endpoint import Endpoint
 from .refusals import advice_on_refusal, hide_arguments
@@ -132,6 +133,7 @@ class ScriptClient:
         reason = str(error).rstrip(".")
         kind = cluster_refusal(error)
         is_refused = isinstance(error, (ResponseError, AuthenticationError))
+        is_unanswered = False
         if kind in ("MOVED", "ASK") and not self.endpoint.is_cluster:
             # The check at connecting has missed this: our user may not be allowed to send HELLO.
             reason = UNFIT["cluster"]
@@ -141,8 +143,11 @@ class ScriptClient:
             scripts = [script[0] for script in list(self._prepared.values())]
             advice = advice_on_refusal(error, scripts) if isinstance(error, ResponseError) else ""
             reason += advice or self.endpoint.address_advice(reason)
-            reason = f"{'refused' if is_refused else NO_ANSWER}: {reason}"
-        return StoreError(f"The lock store {self.endpoint} {reason}", is_unsent, is_refused)
+            is_unanswered = not is_refused
+            reason = f"{REFUSED} {reason}" if is_refused else f"did not answer: {reason}"
+        failure = StoreError(f"The lock store {self.endpoint} {reason}", is_unsent, is_refused)
+        failure._is_unanswered = is_unanswered
+        return failure
 
 
 def is_wrong_type(answer: Any) -> bool:

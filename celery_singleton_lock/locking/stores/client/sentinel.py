@@ -8,6 +8,7 @@ from typing import Any
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError
 
+from ....phrases import NO_SUCH_MASTER
 from .connections import as_mapping
 from .refusals import hide_arguments
 from .resp import packed
@@ -83,7 +84,5 @@ class PrimaryBySentinel:
                 others = [other for other in self._sentinels if other is not sentinel]
                 self._sentinels = [sentinel, *others]
                 return answer
-            reasons.append(
-                f"{connection.host}:{connection.port} has no master named {self._name!r}"
-            )
+            reasons.append(f"{connection.host}:{connection.port} {NO_SUCH_MASTER} {self._name!r}")
         raise RedisConnectionError(f"No Sentinel reported a primary ({'; '.join(reasons)})")
