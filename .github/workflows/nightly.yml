@@ -3,6 +3,11 @@ on:
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
+    inputs:
+      all_releases:
+        description: Run the store suite against every release, as before a new one
+        type: boolean
+        default: true
 permissions:
   contents: read
 jobs:
@@ -26,6 +31,7 @@ jobs:
         part: ${{ fromJSON(needs.parts.outputs.names) }}
     env:
       SINGLETON_SEED: ${{ github.run_number }} # other accidents each night
+      SINGLETON_ALL_RELEASES: ${{ inputs.all_releases && '1' || '' }}
     steps:
       - uses: actions/checkout@v4
       - run: .ci/run -e ${{ matrix.part }}

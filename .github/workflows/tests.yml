@@ -7,13 +7,24 @@ permissions:
   contents: read
 jobs:
   tests:
+    name: ${{ matrix.part }}
     runs-on: ubuntu-24.04
     # .ci/run takes its servers from Debian. The tests kill workers, whose children need an init.
     container: { image: "python:3.11-bookworm", options: --init }
-    timeout-minutes: 60
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        # What .ci/run runs one after the other.
+        part:
+          - lint,types,quick,hints,hints-stubs
+          - py310-oldest
+          - tables -- --shard=1/3
+          - tables -- --shard=2/3
+          - tables -- --shard=3/3
     steps:
       - uses: actions/checkout@v4
-      - run: .ci/run
+      - run: .ci/run -e ${{ matrix.part }}
   first-run:
     name: the README's two commands on ${{ matrix.system }}
     runs-on: ${{ matrix.system }}

@@ -15,6 +15,11 @@ from support.releases.released_store import ReleasedStore, StoresInTurn
 pytestmark = pytest.mark.nightly(part="releases")
 
 
+@pytest.fixture(scope="module", params=released.FOR_STORE_SUITE, ids=lambda release: release.commit)
+def earlier(request):
+    return request.param
+
+
 @pytest.fixture(params=["current", "released"])
 def store(request, redis_server, client, earlier, release, monkeypatch):
     """The first question goes to the current store, or to the released one."""

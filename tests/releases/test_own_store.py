@@ -16,9 +16,15 @@ import pytest
 
 from celery_singleton_lock.testing.store_suite import *  # noqa: F403
 from support.fake_clock import FakeClock
+from support.releases import released
 from support.releases.released import write_own_store
 
 pytestmark = pytest.mark.nightly(part="releases")
+
+
+@pytest.fixture(scope="module", params=released.FOR_STORE_SUITE, ids=lambda release: release.commit)
+def earlier(request):
+    return request.param
 
 
 @pytest.fixture(scope="module")

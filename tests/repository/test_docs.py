@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import configparser
 import re
 
 import pytest
@@ -54,3 +55,18 @@ def test_every_test_that_the_page_of_the_recipes_names_exists():
     for file, test in named:
         module = ast.parse((ROOT / file).read_text("utf-8"))
         assert test in {node.name for node in module.body if isinstance(node, ast.FunctionDef)}
+
+
+def test_the_parallel_jobs_on_github_run_all_that_ci_runs():
+    tox = configparser.ConfigParser(interpolation=None)
+    tox.read(ROOT / "tox.ini", "utf-8")
+    second_tier = re.search(r"^ci = (.*)", tox["tox"]["labels"], re.MULTILINE)[1]
+    workflow = (ROOT / ".github" / "workflows" / "tests.yml").read_text("utf-8")
+    jobs = re.findall(
+        r"- (\S+)(?: -- --shard=(\S+))?", re.search(r"part:\n( +- .*\n)+", workflow)[0]
+    )
+
+    names = {name for listed, _ in jobs for name in listed.split(",")}
+    assert names == {*tox["tox"]["env_list"].split(", "), *second_tier.split(", ")}
+    shards = [shard for _, shard in jobs if shard]
+    assert shards == [f"{number + 1}/{len(shards)}" for number in range(len(shards))]

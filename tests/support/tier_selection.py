@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 from pathlib import Path
+from typing import Any
 from zlib import crc32
 
 import pytest
@@ -12,6 +13,7 @@ from hypothesis import is_hypothesis_test
 TESTS = Path(__file__).parents[1]
 #: How tox.ini selects the first tier.
 FIRST_TIER = "quick and not nightly"
+_IS_NIGHTLY_LEFT_OUT = pytest.StashKey[bool]()
 #: The parts of the nightly tier that are chosen by a mark. tests/README.md describes them.
 NIGHTLY_PARTS = (
     "accidents",
@@ -36,6 +38,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default="1/1",
         help="runs a share of the files, such as 2/3 for the second of three",
     )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Leave out the nightly tier, unless ``-m``, ``--long`` or the name of a test asks for it."""
+    marks = config.option.markexpr
+    names_a_test = any("::" in argument for argument in config.args)
+    if "nightly" in marks or config.option.long or names_a_test:
+        return
+    config.option.markexpr = f"({marks}) and not nightly" if marks else "not nightly"
+    config.stash[_IS_NIGHTLY_LEFT_OUT] = True
+
+
+def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
+    if _IS_NIGHTLY_LEFT_OUT in config.stash:
+        terminalreporter.write_line("Nightly cases are left out. To run them, add -m nightly")
 
 
 def shard(text: str) -> tuple[int, int]:

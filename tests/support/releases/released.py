@@ -96,6 +96,10 @@ RELEASES = tuple(
         key=lambda release: (Version(release.version), release.commit != _FIRST_BUILD),
     )
 )
+#: The store suite has hundreds of tests, so a night runs it only for the oldest and the newest.
+FOR_STORE_SUITE = (
+    RELEASES if os.environ.get("SINGLETON_ALL_RELEASES") else (RELEASES[0], RELEASES[-1])
+)
 #: The last release without rates, overrides, backlogs, workflows and interrupts.
 LAST_OF_0_1 = Release("fd2ca13", "0.1.0")
 
