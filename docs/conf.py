@@ -86,10 +86,12 @@ def name_files_of_the_repository(_: Any, docname: str, source: list[str]) -> Non
 
 
 def make_sidebar(_: Any, docname: str, source: list[str]) -> None:
-    """Have each list of the index be a section of the sidebar too."""
+    """Have each list of the index be a section of the sidebar. Only the first stays on the page."""
     if docname != "index":
         return
-    for section in source[0].split("\n## ")[1:]:
+    introduction, *sections = source[0].split("\n## ")
+    source[0] = f"{introduction}\n## {sections[0]}"
+    for section in sections:
         caption, _, links = section.partition("\n")
         pages = re.sub(r"- \[(.+)\]\((.+)\)", r"\1 <\2>", links)
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n{pages}\n```\n"

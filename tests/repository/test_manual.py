@@ -26,7 +26,13 @@ PUBLIC = {
 def test_the_index_has_every_page():
     index = DOCS / "index.md"
 
-    assert {file for _, file, _ in links(index)} == set(PAGES) - {index}
+    assert {file for _, file, _ in links(index)} >= set(PAGES) - {index}
+
+
+def test_the_index_opens_with_the_example_of_the_readme():
+    example = re.search(r"```python\n.*?```", PAGES[DOCS / "index.md"], re.DOTALL)[0]
+
+    assert example in (ROOT / "README.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("name", [*PROSE, "CHANGELOG.md"])

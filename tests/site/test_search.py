@@ -18,6 +18,7 @@ SITE = ROOT / "results" / "docs"
 SEARCHES = {
     "deduplicate": "how-to/deduplicate",
     "unique": "how-to/deduplicate",
+    "cancel button": "how-to/cancel-the-running-task",
     "crash": "explanation/guarantees",
     "redis down": "operations/runbook",
     "429": "how-to/rate-limits",
