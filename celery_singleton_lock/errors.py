@@ -20,7 +20,7 @@ from datetime import datetime, timezone
 from typing import Any
 
 from .escaping import LONGEST_TEXT, escape, shorten
-from .phrases import STARTED_AT, SUCCEEDED_AS
+from .phrases import STARTED_AT, SUCCEEDED_AS, TASK_ON_WORKER
 
 __all__ = [
     "ConfigurationError",
@@ -76,7 +76,8 @@ class Holder:
         elif self.state == "reserved":  # then `worker` is the host that has published the run
             text = f"task {self.task_id}, published by {self.worker}, since {since}"
         else:
-            text = f"task {self.task_id or '-'} on {self.worker} (pid {self.pid}) since {since}"
+            running = TASK_ON_WORKER.format(self.task_id or "-", self.worker)
+            text = f"{running} (pid {self.pid}) since {since}"
         return text if text.isprintable() else escape(text)
 
     def how_held(self) -> str:
@@ -184,5 +185,5 @@ class StoreError(SingletonError):
         super().__init__(message)
         self.is_unsent = is_unsent
         self.is_refused = is_refused
-        #: Whether Redis was tried in vain. If so, a starting worker advises to check the address.
+        #: Whether Redis did not answer. A starting worker then suggests checking the address.
         self._is_unanswered = False

@@ -25,10 +25,14 @@ CALLED_BACK_OFF = "called back_off()"
 NO_TIME_LIMIT = "No time limit"
 IGNORED_LIMITS = "time_limit or soft_time_limit"
 
-# --- in errors of the lock store, which quote each other: a worker decides whether to start ---
+# --- in messages that are not stored ---
 
-#: What the server has replied follows this word.
-REFUSED = "refused:"
+#: A task id and its worker, in a message that people paste into `why`.
+TASK_ON_WORKER = "task {} on {}"
+
+# A starting worker tells a wrong set-up from an outage by these. Errors of the store quote each
+# other as text, so a field would get lost.
+REFUSED = "refused:"  # the server's reply follows
 NO_SUCH_MASTER = "has no master named"
 NO_CREDENTIALS = "returned no credentials"
 OTHER_MODE = "is a Redis server in"

@@ -24,7 +24,7 @@ jobs:
     needs: parts
     runs-on: ubuntu-24.04
     container: { image: "python:3.11-bookworm", options: --init }
-    timeout-minutes: 30
+    timeout-minutes: ${{ inputs.all_releases && 60 || 30 }}
     strategy:
       fail-fast: false
       matrix:

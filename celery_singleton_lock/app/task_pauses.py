@@ -49,8 +49,11 @@ class TaskPause(NamedTuple):
 
 
 def is_of_task(pause: Holder | None) -> bool:
-    """Whether this is the pause of a whole task, or a copy of one. Its reason is not read."""
-    return pause is not None and FOR_WHOLE_TASK in pause.worker.partition(": ")[0]
+    """Whether this is the pause of a whole task, or a copy of one."""
+    if pause is None:
+        return False
+    who, _, _reason = pause.worker.partition(": ")
+    return FOR_WHOLE_TASK in who
 
 
 def is_lock(status: LockStatus) -> bool:
@@ -135,7 +138,7 @@ class TaskPauses:
         self._store.pause(key, pause.worker, pause.pid, pause.ttl_left or _SHORTEST)
 
     def pause(self, lock_name: str, paused_by: str, seconds: float) -> None:
-        """Pause all locks of that name. ``paused_by`` must have the words ``FOR_WHOLE_TASK``."""
+        """Pause all locks of that name. ``paused_by`` must contain ``phrases.FOR_WHOLE_TASK``."""
         if not self._store.knows_wildcards:
             raise ConfigurationError(
                 f"The lock store {self._store} cannot pause all locks of {lock_name} (its "

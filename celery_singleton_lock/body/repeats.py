@@ -74,7 +74,7 @@ def check_repeat(run: Run, has_store_checked: bool) -> None:
 def record_success_of_copy(run: Run, set_key: Callable[..., None]) -> None:
     """Record a success that only the result backend knows of, because its process has crashed.
 
-    ``set_key`` gives the run its lock key and its window, if it has not got that far.
+    ``set_key`` gives the run its lock key and its window, if it has no key yet.
     """
     if run.options.lock_duplicate_window and not run.key:
         with suppress(KeyDerivationError):  # a failure would overwrite the success

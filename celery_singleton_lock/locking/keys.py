@@ -22,9 +22,7 @@ from hashlib import blake2b
 from typing import Any
 
 from ..errors import ConfigurationError
-from .canonical import (
-    encode,
-)
+from .canonical import encode
 
 #: What a user's own store may need. The other functions are for this package.
 __all__ = ["is_wildcard", "lock_of_call", "lock_told_by", "wildcard_of"]

@@ -278,7 +278,7 @@ class LockOptions:
     def key(
         self, prefix: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Any = None
     ) -> str:
-        """The lock key of one call; see :func:`..locking.derivation.call_key`."""
+        """The lock key of one call; see ``call_key`` in ``locking/derivation``."""
         name = self.lock_name
         if self.lock_idempotency_key and self.lock_args is None:
             key = self._key_of_equal_calls(prefix, name, args, kwargs)

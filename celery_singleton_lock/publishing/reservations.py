@@ -213,9 +213,7 @@ def _reserve(
     give_up_at = time.monotonic() + RELEASE_TIMEOUT
     while True:
         reserve = partial(locks.store.reserve, key, claimant, seconds)
-        reservation = locks.breaker.call(
-            key, reserve
-        )  # raises at once if the store is known to hang
+        reservation = locks.breaker.call(key, reserve)  # raises at once if the store hangs
         holder = reservation.holder
         if reservation.is_reserved:
             return reservation

@@ -158,7 +158,7 @@ def store_setup(request, monkeypatch):
         servers.empty()
     yield StoreSetup(store, let_time_pass, servers.empty)
     store.close()
-    kinds = kinds_of(key for primary in servers.primaries for key in primary.keys())
+    kinds = kinds_of(key for primary in servers.primaries for key in primary.keys("*"))
     servers.empty()
     assert_registered(kinds)
 

@@ -52,7 +52,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
     if _IS_NIGHTLY_LEFT_OUT in config.stash:
-        terminalreporter.write_line("Nightly cases are left out. To run them, add -m nightly")
+        terminalreporter.write_line(
+            "Nightly cases are left out. To run those instead, add -m nightly"
+        )
 
 
 def shard(text: str) -> tuple[int, int]:

@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 from celery import Celery, states
 from celery.app.trace import build_tracer
+from celery.result import denied_join_result
 from kombu.exceptions import EncodeError
 
 from celery_singleton_lock import (
@@ -325,6 +326,21 @@ def test_a_lock_option_passed_to_retry_is_refused(app):
 
     with pytest.raises(ConfigurationError, match=r"lock_ttl cannot be set for one call"):
         a_task(app, body).delay("anvil").get()
+
+
+def test_the_two_documented_ways_to_lock_a_call_inside_another_task(app):
+    @app.task(base=SingletonTask)
+    def refresh(source):
+        return refresh.holder(source) is not None
+
+    @app.task
+    def refresh_all():
+        with denied_join_result():  # as in a pool process
+            with refresh.lock(7):
+                was_held = refresh(7)
+            return was_held, refresh.apply((7,)).get(disable_sync_subtasks=False)
+
+    assert refresh_all.apply().get() == (True, True)
 
 
 def test_a_direct_call_takes_no_lock(app, locks):

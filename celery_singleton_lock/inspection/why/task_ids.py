@@ -6,13 +6,14 @@ import re
 from collections.abc import Iterable
 
 from ...escaping import strip_quotes
+from ...phrases import TASK_ON_WORKER
 
 #: How a text names a run, the surest way first.
 _TASK_ID_PATTERNS = (
     # shop.report[ID], in Celery's log
     re.compile(r"\[([^][\s'\"]+)(?:\]|$)"),
     # task ID on celery@host (pid 7), in our messages
-    re.compile(r"\btask (\S+) on \S+ \(pid"),
+    re.compile(r"\b" + TASK_ON_WORKER.format(r"(\S+)", r"\S+") + r" \(pid"),
     # the key of a result, Flower's address, or <AsyncResult: ID>
     re.compile(r"celery-task-meta-([^\s'\"]+)|/task/([^\s'\"?]+)|AsyncResult: ([^\s>]+)"),
     # "task_id": "ID", or task_id=ID

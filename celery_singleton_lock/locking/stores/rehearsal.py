@@ -106,7 +106,9 @@ def _name_refused_key(store: RunsOperations, keys: Iterable[str]) -> None:
             store.run_operation(ONE_KEY, key)
         except StoreError as error:
             message = f"{error}. This worker needs keys such as {key}"
-            raise StoreError(message, is_refused=error.is_refused) from error
+            failure = StoreError(message, is_refused=error.is_refused)
+            failure._is_unanswered = error._is_unanswered
+            raise failure from error
 
 
 def _park_one_run(store: LockStore, key: str) -> None:
