@@ -24,7 +24,8 @@ from uuid import uuid4
 
 import redis
 
-from celery_singleton_lock.locking.keys import message_key
+from celery_singleton_lock import Holder
+from celery_singleton_lock.locking.keys import key_digest, message_key, success_key
 from celery_singleton_lock.locking.store_lease import new_owner_token
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import (
@@ -35,6 +36,7 @@ from celery_singleton_lock.locking.stores.base import (
     Parked,
     ParkedRun,
     Place,
+    Window,
 )
 from celery_singleton_lock.locking.stores.terms import PLAIN, UNLIMITED, Rate, Terms
 from redis_server import RedisServer
@@ -94,6 +96,14 @@ class _Caller:
         assert self._store.acquire(self._second).is_acquired
         assert self._store.release(self._key, self._first.owner_token, mark=self._mark())
         self._first, self._second = self._second, self._first
+
+    def succeed(self) -> None:
+        """Record the success of an order, as for an idempotency key with its window of a day."""
+        now = time.time()
+        key = success_key(self._key, key_digest(self._key))
+        window = Window(key, round(now * 1e6), 86_400 * 10**6, False, recorded_for=90_000.0)
+        task_id, worker, pid, _ = self._first.claimant
+        self._store.record_success(window, Holder(task_id, worker, pid, now, round(now * 1e6)))
 
     def reserve(self) -> None:
         assert self._store.reserve(self._key, self._second.claimant, ours.TTL).is_reserved
@@ -160,6 +170,7 @@ OPERATIONS: dict[str, Operation] = {
 STORED: dict[str, Operation] = {
     "held lock": (_Caller.take, False, PLAIN),
     "success marker": (partial(_Caller.run, is_marked=True), False, PLAIN),
+    "record of a finished order": (_Caller.succeed, False, PLAIN),
     "reservation": (_Caller.reserve, False, PLAIN),
     "lock with one seat": (_Caller.take, False, SEATS),
     "lock with a rate, after one start": (_Caller.run, False, Terms(0, (Rate(100, 60.0),))),

@@ -13,6 +13,7 @@ import threading
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import redis
 from celery import Celery, chain, chord, states
@@ -553,6 +554,22 @@ def _of_revokes(shop: Shop) -> dict[str, Any]:
     return {key: dict(shop.locks.zrange(key, 0, -1, withscores=True))}
 
 
+def _of_terminations(shop: Shop) -> dict[str, Any]:
+    """The record of a terminated run that still has its lock, and the call that follows it."""
+    running = shop.call("the terminated one", "once", "anvil", **_named("the old one"))
+    shop.await_lock("once")
+    with patch("celery.concurrency.thread.TaskPool.terminate_job"):  # threads cannot be killed
+        running.revoke(terminate=True)
+        (record,) = wait_until(lambda: shop.locks.keys("*:revoked"), "the worker has recorded it")
+        wait_until(lambda: shop.locks.zcard(record) == 2, "it has recorded the termination too")
+    follower = shop.call("its id", "once", "anvil", **ELSEWHERE)
+    GATE.set()
+    shop.await_lock("once", is_held=False)
+    GATE.clear()
+    entries = sorted(shop.locks.zrange(record, 0, -1))
+    return {record: entries, "messages": shop.messages_of(follower)}
+
+
 def _of_repeats(shop: Shop) -> dict[str, Any]:
     """A call that reserves its own key, the record of its success, and a repeat of it."""
 
@@ -650,6 +667,8 @@ if imported().has_idempotency_keys:
     SCENES["idempotency keys"] = _of_idempotency_keys
 if imported().runs_late_calls:
     SCENES["late calls"] = _of_late_calls
+if imported().records_terminations:
+    SCENES["terminations"] = _of_terminations
 if imported().reports_setup:
     SCENES["setups"] = _of_setups
 SCENES["chords"] = _of_chords  # the last one, because it leaves runs behind

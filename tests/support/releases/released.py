@@ -72,6 +72,8 @@ class Release(NamedTuple):
     has_idempotency_keys = _since("0.5.0")
     #: Whether a call whose reservation has expired takes that of a newer one.
     runs_late_calls = _since("0.5.0")
+    #: Whether a call that follows a terminated one waits for it, instead of being dropped.
+    records_terminations = _since("0.6.0")
 
     @property
     def messages(self) -> str:
