@@ -173,7 +173,7 @@ class Reader:
             environments = re.findall(r"run -e (\w+)", text)
             known = (ROOT / "tox.ini").read_text("utf-8")
             assert all(f"[testenv:{env}]" in known for env in environments)
-        elif tests := re.match(r"pytest (tests/\S+)$", text):
+        elif tests := re.match(r"pytest (tests/\S+)( -m nightly)?$", text):
             assert (ROOT / tests[1]).exists()  # they run anyway
         else:
             if folder := re.match(r"cd (tests/\S+)", text):
