@@ -102,6 +102,18 @@ def test_each_message_returns_once_with_its_priority_and_in_order_ahead_of_its_q
     assert left_in(client, prefix)[:2] == (0, 251), "kombu has restored them again"
 
 
+def test_a_batch_may_go_to_more_lists_than_lua_can_unpack(client, new_worker):
+    worker = new_worker(ROUTED)
+    others = [Queue(f"other {n}", ROUTED.exchange, ROUTED.routing_key) for n in range(99)]
+    for queue in others:
+        queue(worker.connection.default_channel).declare()
+    worker.deliver(100)
+
+    worker.early.requeue(has_pool_stopped=True)
+
+    assert left_in(client) == (100, 0, 0)
+
+
 # --- the round trips of a restore ---
 
 
