@@ -59,6 +59,7 @@ US, THEM = Claimant("ours", "celery@here", 7), Claimant("theirs", "celery@there"
 
 #: What else threads share, and why no signal leaves it locked.
 OTHERS = {
+    ("internals.py", "Semaphore"): "only on gevent and eventlet, which have no such signals",
     ("app/background.py", "SimpleQueue"): "its methods are C",
     ("app/locks.py", "Lock"): "is taken once, and nobody waits for it",
     ("locking/renewal.py", "Condition"): "only the renewal thread waits; signals come up elsewhere",

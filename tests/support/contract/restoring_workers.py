@@ -51,6 +51,7 @@ class Worker:
         self.task_consumer = Consumer(self.connection, queue, on_message=self._receive)
         self.task_consumer.consume()
         self.timer = self
+        self.pool = SimpleNamespace(is_green=False)
         self.fetched = []
         self.takes_locks = True
         self._next_turn = None
