@@ -42,7 +42,6 @@ from .locking.lease import Lease
 from .manual_lock import Lock
 from .messages.headers import next_headers
 from .options.lock_options import LockOptions, is_enabled
-from .options.names import DEDUPLICATING_SCOPES
 from .options.policies import Conflict
 from .publishing.calls import (
     arguments_as_sent,
@@ -467,10 +466,7 @@ class SingletonTask(CeleryTask):
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> SingletonResult | Any:  # noqa: N802
         """Return the result for a task id, as a :class:`SingletonResult`."""
-        result = singleton_result(super().AsyncResult(task_id, **kwargs))
-        if isinstance(result, SingletonResult) and self.lock_scope not in DEDUPLICATING_SCOPES:
-            result._singleton_may_be_shared = False
-        return result
+        return singleton_result(super().AsyncResult(task_id, **kwargs))
 
     @property
     def _singleton_options(self) -> LockOptions | None:

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import math
-import time
-from collections.abc import Callable
 from functools import lru_cache, wraps
 from typing import Any, NoReturn, cast
 
 from celery import VERSION, states
 from celery.exceptions import Ignore, TaskRevokedError
-from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import AsyncResult, EagerResult
 
 from ..errors import Holder, LeaseLostError, LockHeldError
 from ..escaping import get_logger
 from ..hints import CeleryEagerResult, CeleryResult
-from ..internals import is_of_package
+from ..internals import is_of_package, wake_with_others
 
 logger = get_logger(__name__)
 
 _PACKAGE = __name__.partition(".")[0]
-#: Seconds between two reads of a result whose caller Celery may not wake.
-POLL_INTERVAL = 1.0
 
 
 class DuplicateTaskError(LockHeldError, TaskRevokedError):
@@ -62,19 +56,19 @@ class SingletonResult(CeleryResult):
 
     #: Strictly private: the class that this one adds to.
     _theirs: type[AsyncResult] = AsyncResult
-    #: Strictly private: whether its task may give one id to several callers.
-    _singleton_may_be_shared = True
 
-    if VERSION < (5, 7):
+    if VERSION < (5, 7):  # it does not expect several results with one id, as duplicates have
 
-        def get(self, timeout: float | None = None, *args: Any, **kwargs: Any) -> Any:
-            """Wait for the result, as in Celery, even if another caller has the same task id."""
-            if not (self._singleton_may_be_shared and hasattr(self.backend, "redis")):
-                return super().get(timeout, *args, **kwargs)
-            get = super().get
-            return _get_polling(self, lambda seconds: get(seconds, *args, **kwargs), timeout)
+        def then(self, *args: Any, **kwargs: Any) -> Any:
+            """Add a callback, as in Celery, even if another caller has the same task id."""
+            promise = super().then(*args, **kwargs)
+            wake_with_others(self)
+            return promise
 
-        wait = get
+        def _iter_meta(self, **kwargs: Any) -> Any:
+            """Celery's hook in ``get()``: the one read, after which it waits to be woken."""
+            wake_with_others(self)
+            return super()._iter_meta(**kwargs)
 
     def __copy__(self) -> SingletonResult:
         copied = cast(SingletonResult, super().__copy__())
@@ -97,27 +91,6 @@ class SingletonResult(CeleryResult):
         result.is_duplicate = is_duplicate
         result.holder = holder
         return result
-
-
-def _get_polling(result: AsyncResult, get: Callable[[float], Any], timeout: float | None) -> Any:
-    """Wait for a result with ``get(seconds)``, and read its state in between.
-
-    Before Celery 5.7, the Redis backend wakes one result object for each task id, and none once
-    any of them has been garbage-collected.
-    """
-    started_at = time.monotonic()
-    give_up_at = started_at + (timeout or math.inf)
-    while True:
-        seconds = min(POLL_INTERVAL, give_up_at - started_at)
-        try:
-            return get(seconds)
-        except CeleryTimeoutError:
-            is_error_of_task = time.monotonic() - started_at < seconds
-            if result.ready():
-                return get(seconds)
-            started_at = time.monotonic()
-            if is_error_of_task or started_at >= give_up_at:
-                raise
 
 
 def singleton_result(result: Any) -> Any:

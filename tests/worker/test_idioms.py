@@ -173,7 +173,6 @@ SHARING = {
     revoke: {"other": "REVOKED"},
     terminate: {"other": "REVOKED"},
     get_of_a_set: {"own": "timeout" if WAKES_ONE else [None, FILE]},
-    then: {"own": ["own"]} if WAKES_ONE else {},
 }
 #: Likewise, if it had succeeded before the second caller came.
 REPEATING = {
@@ -217,7 +216,7 @@ def test_an_idiom_works_as_on_a_plain_task(idiom, role, worker, stranger, histor
     }
 
 
-@pytest.mark.parametrize("second_click", ["waits too", "leaves"])
+@pytest.mark.parametrize("second_click", ["waits too", "leaves", "asks for the state"])
 def test_callers_who_share_an_id_and_a_backend_each_get_the_result(
     worker, history, label, second_click
 ):
@@ -229,6 +228,9 @@ def test_callers_who_share_an_id_and_a_backend_each_get_the_result(
     if second_click == "leaves":
         del waiting[1]
         gc.collect()
+    if second_click == "asks for the state":
+        open_gate(label)
+        wait_until(waiting.pop().ready, "the order has ended")
 
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(waiting[-1].get, timeout=DEADLINE)
