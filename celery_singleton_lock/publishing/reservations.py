@@ -41,7 +41,7 @@ from ..signals import lock_refused
 from .calls import Call
 from .in_tests import TIMETABLE, eager_result, reserves_in_test
 from .revoked import has_just_revoked, is_revoked
-from .unsent import if_failed, if_held_back, stop_deduplicating
+from .unsent import if_held_back, stop_deduplicating, store_unsent
 
 logger = get_logger(__name__)
 
@@ -123,8 +123,8 @@ def reserve_and_send(
         locks.outages.record_failure(
             error, key, "calls are published without checking for duplicates"
         )
-    except BaseException:
-        cancel_keys(locks, keys, task_id)
+    except BaseException as error:
+        _abandon(task, task_id, keys, message, error)
         raise
     else:
         locks.outages.record_success(key)
@@ -150,15 +150,29 @@ def _send_reserved(
 ) -> Any:
     """Publish a call for which ``keys`` are reserved. Free them if its message is not sent."""
     headers = {**(message.get("headers") or {}), **reservation_headers(keys)}
-    # That is safe even if the message gets through after all, because its run asks for the lock.
-    cancel = partial(cancel_keys, AppLocks.of(task.app), keys, task_id)
 
     def give_up() -> None:  # a base class holds messages back, for example until a commit
         stop_deduplicating(task)
-        cancel()
+        cancel_keys(AppLocks.of(task.app), keys, task_id)
 
-    with if_failed(cancel), if_held_back(task, task_id, give_up):
-        return send(task_id=task_id, headers=headers)
+    try:
+        with if_held_back(task, task_id, give_up):
+            return send(task_id=task_id, headers=headers)
+    except BaseException as error:
+        _abandon(task, task_id, keys, message, error)
+        raise
+
+
+def _abandon(
+    task: Any, task_id: str, keys: Sequence[str], message: Mapping[str, Any], error: BaseException
+) -> None:
+    """Free the keys of a call that was not sent, and pass the error on to its duplicates.
+
+    That is safe even if the message gets through after all, because its run asks for the lock.
+    """
+    cancel_keys(AppLocks.of(task.app), keys, task_id)
+    if not ignores_result(task, message):  # else no caller who wants a result was given its id
+        store_unsent(task, task_id, error)
 
 
 def reservation_headers(keys: Sequence[str]) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Keeps a call that was never sent from blocking its duplicates.
+"""Keeps a call that was never sent from blocking its duplicates, or leaving them waiting.
 
 An error can stop a publish. So can another base class of the task, whose ``apply_async`` waits for
 a transaction that is then rolled back.
@@ -6,20 +6,31 @@ a transaction that is then rolled back.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
+from celery import states
 from celery.exceptions import Retry
 from celery.signals import after_task_publish
+from kombu.exceptions import OperationalError
+from kombu.utils.functional import retry_over_time
 
+from ..callers.result_backend import result_readers
 from ..escaping import get_logger, task_id_str
 from ..internals import is_of_package, mentions
 from ..options.lock_options import setting
 from ..state import StateKey
+from .in_tests import TIMETABLE
 
 logger = get_logger(__name__)
+
+#: Seconds for which a caller whose publish has failed waits until that is stored.
+BRIEF_WAIT = 1.0
+#: Seconds for which its process tries to store that.
+KEEPS_TRYING = 30.0
 
 _PACKAGE = __name__.partition(".")[0]
 #: The task ids of the calls that another base class has been given, and has not published so far.
@@ -39,6 +50,45 @@ def if_failed(undo: Callable[[], object]) -> Iterator[None]:
     except BaseException:
         undo()
         raise
+
+
+def store_unsent(task: Any, task_id: str, error: BaseException) -> None:
+    """Store the error of a publish as its result, for the duplicates that were given its id (R6).
+
+    A thread does that, because the result backend may be down too, and the caller has to get its
+    own error soon. Nor can a rollback of the caller's transaction undo it there.
+    """
+    app = task.app
+    has_no_broker = setting(app, "task_always_eager") or TIMETABLE.get(app)  # in a user's tests
+    if has_no_broker or result_readers(type(task), app) != "all":
+        return
+    if not isinstance(error, Exception):  # SystemExit must not end the other callers too
+        error = OperationalError(f"The call was not sent, because of {type(error).__name__}")
+    thread = threading.Thread(
+        target=_store_error, args=(task, task_id, error), name="singleton-unsent", daemon=True
+    )
+    thread.start()
+    thread.join(BRIEF_WAIT)
+
+
+def _store_error(task: Any, task_id: str, error: Exception) -> None:
+    def store() -> None:
+        # The broker may have got the message, and only its answer was lost.
+        if task.backend.get_state(task_id) == states.PENDING:
+            task.backend.mark_as_failure(task_id, error)
+
+    try:
+        retry_over_time(  # type: ignore[no-untyped-call]
+            store, Exception, timeout=KEEPS_TRYING, interval_start=1, interval_max=1
+        )
+    except Exception as failure:  # noqa: BLE001 -- each backend has errors of its own
+        logger.warning(
+            "Could not store that task %s[%s] was never sent (%s), so a duplicate that was given "
+            "its id may keep waiting for it",
+            task.name,
+            task_id,
+            type(failure).__name__,
+        )
 
 
 @contextmanager
