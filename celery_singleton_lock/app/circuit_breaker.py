@@ -32,7 +32,7 @@ PROBE_INTERVAL = 0.5
 #: Seconds for which a server still counts as hanging if a probe is overdue. The process that sent
 #: it may have exited.
 GRACE = 10.0
-#: Seconds for which a process puts off its exit while it has retries left.
+#: Seconds for which a process puts off its exit for a mere release, because the lock would expire.
 LONGEST_WAIT_AT_EXIT = 5.0
 
 Answer = TypeVar("Answer")
@@ -44,6 +44,7 @@ class _Retry(NamedTuple):
     key: str
     operation: Callable[[], object]
     give_up_at: float
+    is_success: bool
 
 
 class CircuitBreaker:
@@ -80,12 +81,20 @@ class CircuitBreaker:
             raise
 
     def call_until_answered(
-        self, key: str, operation: Callable[[], Answer], seconds: float, can_wait: bool = False
+        self,
+        key: str,
+        operation: Callable[[], Answer],
+        seconds: float,
+        can_wait: bool = False,
+        is_success: bool = False,
     ) -> Answer:
         """Return the result of ``operation``. If that fails, a thread repeats it for ``seconds``.
 
         However long a server hangs, it gets one more try, because it then grants the locks that it
         was asked for. With ``can_wait``, the first try is left out while the server hangs.
+
+        ``is_success`` says that it records a success. A repeat would run without that record, so
+        the process does not exit while it is still trying.
 
         Raises:
             StoreError: The first try has failed, or was not made.
@@ -93,7 +102,8 @@ class CircuitBreaker:
         try:
             return self.call(key, operation) if can_wait else operation()
         except StoreError:
-            self._wait_in_thread(key, _Retry(key, operation, time.monotonic() + seconds))
+            give_up_at = time.monotonic() + seconds
+            self._wait_in_thread(key, _Retry(key, operation, give_up_at, is_success))
             atexit.unregister(self._wait_before_exit)
             atexit.register(self._wait_before_exit)
             raise
@@ -159,9 +169,14 @@ class CircuitBreaker:
 
     def _wait_before_exit(self, **_: object) -> None:
         """The thread ends with its process, such as a script or a pool process that is replaced."""
-        give_up_at = time.monotonic() + LONGEST_WAIT_AT_EXIT
-        while os.getpid() == self._pid and time.monotonic() < give_up_at:
-            if not any(self._awaited.copy().values()):
+        drops_releases_at = time.monotonic() + LONGEST_WAIT_AT_EXIT
+        while os.getpid() == self._pid:
+            ends = [
+                retry.give_up_at if retry.is_success else drops_releases_at
+                for retries in self._awaited.copy().values()
+                for retry in retries.copy()
+            ]
+            if time.monotonic() >= max(ends, default=0.0):
                 return
             time.sleep(0.05)
 

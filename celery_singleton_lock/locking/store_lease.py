@@ -59,11 +59,17 @@ class Retrier(Protocol):
     """Sends a release again if the store does not answer. ``CircuitBreaker`` is one."""
 
     def call_until_answered(
-        self, key: str, operation: Callable[[], bool], seconds: float, can_wait: bool = False
+        self,
+        key: str,
+        operation: Callable[[], bool],
+        seconds: float,
+        can_wait: bool = False,
+        is_success: bool = False,
     ) -> bool:
         """Return or raise what the first try does. A thread tries again for up to ``seconds``.
 
-        With ``can_wait``, the first try is left out if the server is known to hang.
+        With ``can_wait``, the first try is left out if the server is known to hang. With
+        ``is_success``, the process does not exit while the thread is trying.
         """
 
 
@@ -437,7 +443,11 @@ class StoreLease(Lease):
                 # the release before the requests that the task's duplicates have sent later.
                 is_held_by_task = self.fencing_token and self._request.claimant.task_id
                 is_freed = self.retrier.call_until_answered(
-                    self.key, release, seconds=self.ttl, can_wait=not is_held_by_task
+                    self.key,
+                    release,
+                    seconds=self.ttl,
+                    can_wait=not is_held_by_task,
+                    is_success=self.success is not None,
                 )
             else:
                 is_freed = release()

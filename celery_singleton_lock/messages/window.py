@@ -86,7 +86,7 @@ def record_success(task: Any, success: Success) -> None:
     record = partial(success.record_in, cast(KnowsCalls, locks.store))
     ttl = task._singleton_declared_options.lock_ttl
     with locks.refusals(UNRECORDED).logged():
-        locks.breaker.call_until_answered(success.window.key, record, ttl)
+        locks.breaker.call_until_answered(success.window.key, record, ttl, is_success=True)
 
 
 def record_stored_success(task: Any, task_id: str, window: Window) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import sys
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
-from subprocess import PIPE, Popen
+from subprocess import PIPE, Popen, TimeoutExpired
 from unittest.mock import patch
 
 import pytest
@@ -19,7 +20,7 @@ from support.contract.box_office import BoxOffice
 from support.contract.scope_fleet import dies, dies_once_it_is_stored
 from support.jobs.manual_recipes import RECIPES
 from support.patience import patient
-from support.waiting import LOCK_TTL, wait_until
+from support.waiting import DEADLINE, LOCK_TTL, wait_until
 
 
 @pytest.fixture
@@ -164,6 +165,70 @@ def test_a_script_waits_for_its_release_before_it_exits(office, server):
         server.restart()
 
     assert list(office.store.statuses("singleton:")) == []
+
+
+ORDER_SCRIPT = """
+import sys
+from celery import Celery
+from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.app import circuit_breaker
+
+circuit_breaker.LONGEST_WAIT_AT_EXIT = 0
+app = Celery(changes={"singleton_store_url": sys.argv[1], "singleton_lock_ttl": sys.argv[2]})
+
+
+@app.task(base=SingletonTask, bind=True, lock_idempotency_key="ending")
+def buy(self, ending):
+    if ending == "releases early":
+        self.lease.release()
+    input("running\\n")
+    assert ending != "fails"
+
+
+buy.apply((sys.argv[3],))
+print("done", flush=True)
+"""
+
+
+@contextmanager
+def order_in_a_script(server, ending, ttl, outage):
+    command = sys.executable, "-c", ORDER_SCRIPT, f"{server.url()}?socket_timeout=2", ttl, ending
+    with Popen(command, stdin=PIPE, stdout=PIPE, text=True, bufsize=1) as script:
+        try:
+            assert script.stdout.readline() == "running\n"
+            server.process.send_signal(outage)
+            script.stdin.write("\n")
+            assert script.stdout.readline() == "done\n"
+            yield script
+        finally:
+            script.kill()
+
+
+@pytest.mark.parametrize("ending", ["returns", "releases early"])
+def test_a_process_does_not_exit_before_redis_has_its_success(server, ending):
+    with order_in_a_script(server, ending, "1h", signal.SIGKILL) as script:
+        with pytest.raises(TimeoutExpired):
+            script.wait(1)
+
+        server.restart()
+
+        assert script.wait(DEADLINE) == 0
+    with server.client() as client:
+        assert len(client.keys("*:succeeded:*")) == 1
+
+
+@pytest.mark.parametrize(
+    ("ending", "ttl", "outage"),
+    [
+        ("fails", "1h", signal.SIGKILL),
+        ("returns", "3", signal.SIGKILL),
+        ("returns", "3", signal.SIGSTOP),
+    ],
+    ids=["a mere release", "Redis stays down", "Redis hangs"],
+)
+def test_a_process_exits_although_redis_does_not_come_back(server, ending, ttl, outage):
+    with order_in_a_script(server, ending, ttl, outage) as script:
+        assert script.wait(DEADLINE) == 0
 
 
 def test_a_success_and_its_release_are_one_command(office, server):
