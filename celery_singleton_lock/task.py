@@ -20,6 +20,7 @@ from celery.signals import task_postrun
 
 from .app.context import current_lease
 from .body.back_off import RetryAfter, back_off
+from .body.replacing import replacing
 from .body.retry import keeping_for_retry, passing_headers_to_retry, retry_call
 from .body.run import Run
 from .body.start import start
@@ -387,18 +388,18 @@ class SingletonTask(CeleryTask):
         return update_state(self, super().update_state, *args, **kwargs)
 
     def replace(self, sig: Any) -> Any:
-        """Replace the task, as in Celery. A redelivered copy of its message then does not run."""
+        """Replace the task, as in Celery. A redelivered copy of its message then does not run.
+
+        With a ``lock_idempotency_key``, this counts as the task's success, so a repeat does not run
+        either, unless ``sig`` contains a task that has such a key too.
+        """
         if self.request.called_directly:
             return super().replace(sig)
         run = Run.of(self)
         for feature in run.features:
             feature.before_replace(run, sig)
-        run.window = None  # its work is the replacement's now, so it records no success
-        try:
+        with replacing(run, sig):
             return super().replace(sig)
-        except Ignore:  # how Celery ends a run whose replacement it has published
-            run.is_replaced = True
-            raise
 
     def back_off(
         self,

@@ -14,6 +14,7 @@ from .app.context import wrap_task_call
 from .app.locks import AppLocks
 from .body.run import Run
 from .body.started import defer_started
+from .body.success import note_return, stand_in_for_backend
 from .callers.results import combine_results
 from .errors import ConfigurationError, LockHeldError
 from .escaping import get_logger
@@ -73,7 +74,9 @@ def set_up_task(cls: Any, app: Any) -> None:
     cls._singleton_checked = options
     cls._singleton_runs = set()
     note_task_lock(app, options)
-    wrap_task_call(cls, Run.of)
+    wrap_task_call(cls, Run.of, note_return)
+    if options.lock_duplicate_window:
+        stand_in_for_backend(cls)
     combine_results(cls)
     defer_started(cls)
     for name in ATTRIBUTES:  # effective values, for people to see

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from celery import Task, current_task
 
@@ -47,9 +47,13 @@ class _RunInContext(Protocol):
     shared_result: tuple[Any, ...]
     is_started: bool
     is_in_body: bool
+    window: Any
 
     @property
     def work(self) -> _WrapsBody | None: ...
+
+
+_Run = TypeVar("_Run", bound=_RunInContext)
 
 
 @dataclass(slots=True)
@@ -198,7 +202,9 @@ def owner_here() -> ExecutionId:
     return owner
 
 
-def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], _RunInContext]) -> None:
+def wrap_task_call(
+    task_class: Any, run_of: Callable[[Any, Any], _Run], note_return: Callable[[_Run, Any], None]
+) -> None:
     """Give the class a ``__call__`` that distinguishes a run's body from a direct call.
 
     Celery's request stack is no guide: a ``__call__`` of the user's need not make a request, and
@@ -207,6 +213,7 @@ def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], _RunInContext])
     Args:
         task_class: A class of ours that was bound to its app.
         run_of: Returns the run of a task and its current request.
+        note_return: Gets a run that has a duplicate window, and what its body has returned.
     """
     own = vars(task_class).get("__call__")
     if hasattr(own, "singleton_own"):
@@ -235,13 +242,17 @@ def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], _RunInContext])
         try:
             with run.work.around_body(run.lease) if run.work else nullcontext():
                 if user_call:
-                    return user_call(self, *args, **kwargs)
-                # Celery's own __call__ would cost 9 µs more, and give the body a copy of its
-                # request. It also sets this, so that a direct call from the body gets its own.
-                request._protected = 1
-                return self.run(*args, **kwargs)
+                    value = user_call(self, *args, **kwargs)
+                else:
+                    # Celery's own __call__ would cost 9 µs more, and give the body a copy of its
+                    # request. It also sets this, so that a direct call from the body gets its own.
+                    request._protected = 1
+                    value = self.run(*args, **kwargs)
         finally:
             run.is_in_body = False
+        if run.window:
+            note_return(run, value)
+        return value
 
     __call__.singleton_own = own  # type: ignore[attr-defined]
     task_class.__call__ = __call__

@@ -8,7 +8,7 @@ tasks that can hold it. That is too early for a holder with a longer limit from 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from ..errors import Holder
@@ -33,8 +33,8 @@ REPEAT_AFTER = 3600.0
 TimeLimits = Sequence[Any]
 
 
-def allowed_time(task: Any, of_call: TimeLimits | None = None, is_here: bool = True) -> float:
-    """Seconds that a run of this task should take at most: its hard limit, or else its soft one.
+def time_limits(task: Any, of_call: TimeLimits | None, is_here: bool = True) -> Iterator[float]:
+    """The hard and then the soft time limit of a run of this task, as far as it has them.
 
     ``is_here`` says that the limits on this worker's command line apply to the run.
     """
@@ -48,8 +48,13 @@ def allowed_time(task: Any, of_call: TimeLimits | None = None, is_here: bool = T
     for limits_of_one_kind in zip(*sources, strict=False):
         for limit in limits_of_one_kind:
             if isinstance(limit, (int, float)) and limit > 0:
-                return limit
-    return WITHOUT_LIMIT
+                yield limit
+                break
+
+
+def allowed_time(task: Any, of_call: TimeLimits | None = None, is_here: bool = True) -> float:
+    """Seconds that a run of this task should take at most: its hard limit, or else its soft one."""
+    return next(time_limits(task, of_call, is_here), WITHOUT_LIMIT)
 
 
 def allowed_hold(app: Any, key: str, holder: Holder) -> float:

@@ -103,6 +103,7 @@ class Run:
         window: With ``lock_duplicate_window``: what to record if its body returns; else ``None``.
         retry_success_key: A retry records its success for the arguments of its first attempt, and
             under this key also for its own.
+        began_at: The monotonic time from which its time limits count.
         started_at: With a window: when it got its lock, in seconds since the epoch.
         shared_result: Empty, or a tuple of the one value to return instead of calling the body, as
             under "join".
@@ -110,6 +111,9 @@ class Run:
         was_refused: Whether that has skipped, requeued or failed it, so that its body did not run.
         work: The coroutines and threads that its body has started, if the body can be interrupted.
         is_in_body: Whether its body is running now.
+        has_returned: With a window: whether its body has returned, which is its success.
+        unsent_steps: The links and the steps of its chain that could not be sent after that.
+        unsent_error: Why they could not.
         is_replaced: Whether its body has called ``replace()``, which has published the replacement.
         state: STARTED, and then its final state; ``None`` if Celery does not report one.
         stored_state: The last state that ``update_state()`` has stored for it.
@@ -129,6 +133,9 @@ class Run:
     started_at = 0.0
     shared_result: tuple[Any, ...] = ()
     is_in_body = False
+    has_returned = False
+    unsent_steps: Sequence[Any] = ()
+    unsent_error: Exception | None = None
     is_replaced = False
     state: str | None = states.STARTED
     stored_state: str | None = None
@@ -144,6 +151,7 @@ class Run:
     def __init__(self, task: Any) -> None:
         request = task.request
         self.task = task
+        self.began_at = time.monotonic()
         self.is_eager = bool(request.is_eager)
         self.retries = request.retries
         self.id = request.id if isinstance(request.id, str) else task_id_str(request.id)
@@ -277,7 +285,10 @@ class Run:
         The signal's state is SUCCESS even if a cold shutdown or an error has cut that short. But
         Celery sends the signal from a ``finally``, so in that case a new exception is in progress.
         """
-        return sys.exc_info()[1] is self._earlier_error
+        error = sys.exc_info()[1]
+        if self.has_returned and isinstance(error, Exception):
+            return True  # those two steps raise no errors then, so it is that of a hook
+        return error is self._earlier_error
 
     def has_stored_success(self) -> bool:
         """After ``Ignore``: whether the body has stored SUCCESS itself, as in Celery's guide.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from typing import Any, NamedTuple
 from uuid import uuid4
@@ -82,6 +82,22 @@ def fail_after_discarded(task: Any, request: Context) -> None:
         task.request_stack.pop()
     _report_to_chord(task, _Downstream(request, error, states.REVOKED))
     request.chord = None
+
+
+def fail_unsent_steps(task: Any, steps: Sequence[Any], error: Exception) -> None:
+    """Fail these steps after the current run, which could not send them, and call its errbacks.
+
+    Celery would fail the run too, and its chord.
+    """
+    request = Context(vars(task.request), chain=steps, callbacks=None, chord=None)
+    task.request_stack.push(request)
+    try:
+        fail_downstream(task, error)
+        task.backend.mark_as_failure(request.id, error, request=request, store_result=False)
+    except Exception:
+        logger.exception("Could not call the errbacks of task %s", request.id)
+    finally:
+        task.request_stack.pop()
 
 
 def fail_downstream(

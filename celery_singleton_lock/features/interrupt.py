@@ -18,21 +18,20 @@ from __future__ import annotations
 import os
 import time
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
 from celery.signals import task_postrun
-from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from ..app.hooks import ReceiveHooks
 from ..app.locks import AppLocks
 from ..body.abort import Abort
 from ..body.conflict import ConflictHandler, ConflictHooks
+from ..body.replacing import signature_parts
 from ..body.run import Run
 from ..body.store_access import call_store
 from ..callers.outcomes import prepare_skip
@@ -174,19 +173,10 @@ class Interrupt(Rerun, ReceiveHooks["BaseRequest"], ConflictHooks):
     def before_replace(self, run: Run, signature: Any) -> None:
         # In a chain or a chord, another task publishes the call, and knows nothing of this run.
         replaces = {run.named_key: read_generation(run.headers)}
-        for part in _parts(signature):
+        for part in signature_parts(signature):
             if part["task"] == run.task.name:
                 headers = {**(part["options"].get("headers") or {}), REPLACES: replaces}
                 part["options"]["headers"] = headers
-
-
-def _parts(signature: Any) -> Iterator[Any]:
-    """A signature, its links, and all that are in it if it is a chain, a group or a chord."""
-    yield signature
-    inner = signature["kwargs"] if signature.get("subtask_type") else {}
-    found = [*map(inner.get, ("tasks", "header", "body")), signature["options"].get("link")]
-    for part in chain.from_iterable(maybe_list(parts) or () for parts in found):
-        yield from _parts(part)
 
 
 def _running_generations(name: str, replaces: Any) -> dict[str, int]:

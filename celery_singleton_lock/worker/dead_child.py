@@ -22,6 +22,7 @@ from celery import bootsteps
 from ..app.events import emit, log_fields
 from ..app.hooks import lock_keys
 from ..app.locks import AppLocks
+from ..callers.databases import reopen_dropped_connections
 from ..errors import Holder, StoreError
 from ..escaping import get_logger, task_id_str
 from ..forks import without_forks
@@ -31,7 +32,6 @@ from ..messages.window import call_window, record_stored_success
 from ..options.lock_options import is_enabled
 from ..signals import lock_released
 from .base_request import BaseRequest, options_of
-from .databases import reopen_dropped_connections
 from .received import running, under_way
 
 logger = get_logger(__name__)

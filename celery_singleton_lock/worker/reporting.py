@@ -11,11 +11,11 @@ from celery.signals import task_revoked
 from celery.worker.request import Request
 
 from ..app.events import log_fields
+from ..callers.databases import reopen_dropped_connections
 from ..callers.outcomes import DISCARDED
 from ..callers.results import Answered, Skipped
 from ..escaping import get_logger, task_id_str
 from ..internals import request_context
-from .databases import reopen_dropped_connections
 
 logger = get_logger(__name__)
 

@@ -12,9 +12,9 @@ from typing import Any
 from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
+from ..callers.databases import reopen_dropped_connections
 from ..messages.delivery import running_consumer
 from .base_request import BaseRequest
-from .databases import reopen_dropped_connections
 from .received import all_received, received, show_running_to_celery
 from .revoke_record import get_revoke_record
 from .waiting.parking import get_parking

@@ -6,6 +6,7 @@ import time
 
 import pytest
 from celery import Celery
+from kombu.exceptions import EncodeError
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.callers.result_backend import has_succeeded
@@ -39,3 +40,15 @@ def test_a_stored_success_counts_only_for_a_message_published_before_it(
 
     assert has_succeeded(buy, task_id, time.time() - 60)
     assert not has_succeeded(buy, task_id, time.time() + 60)
+
+
+def test_a_result_that_cannot_be_pickled_is_not_tried_again(database):
+    app = Celery("shop", set_as_current=False, broker="memory://", backend=database)
+    app.conf.update(singleton_store_url="memory://", task_store_eager_result=True)
+
+    @app.task(base=SingletonTask, lock_idempotency_key="order", shared=False)
+    def buy(order):
+        return lambda: order
+
+    # After tries that have lasted until the deadline, it would be a BackendStoreError.
+    assert isinstance(buy.AsyncResult(buy.apply((7,)).id).result, EncodeError)

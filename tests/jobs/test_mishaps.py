@@ -19,11 +19,15 @@ import celery
 import pytest
 from celery import states
 
+from celery_singleton_lock import locks
 from celery_singleton_lock.worker.brokers.redis_list import RETURNS_AFTER
 from redis_server import RedisServer
 from support.jobs import mishaps
 from support.jobs.manual_recipes import RECIPES
+from support.lapsing import let_entries_lapse
+from support.pages import ROOT
 from support.patience import patient
+from support.servers import rabbitmq_or_skip
 from support.waiting import DEADLINE, wait_until
 from support.worker.tiers import IN_CI, row
 
@@ -37,7 +41,7 @@ from support.worker.tiers import IN_CI, row
 # lost    never, as in plain Celery
 # resend  it is lost too, but its caller can send it again a minute after it was due
 # error   delay() raises
-# fails   its body ends in the outage, so Celery cannot store its result. It may run again
+# fails   its body ends in the outage, and without a window Celery gives up on its result
 # ?       within a minute or after the visibility_timeout, because the task has no acks_late
 #
 # The other orders are those of other buyers. With the other recipes, they are equal calls.
@@ -72,12 +76,12 @@ in_a_backlog    order            now/now        now/now      now/now    now/now
 in_a_backlog    keyed_order      now/now        now/now      now/now    now/now
 in_a_backlog    webhook          now/now        now/now      now/now    now/now
 in_a_backlog    keyed_webhook    now/now        now/now      now/now    now/now
-running         order            minute/minute  after/after  now/now    now/fails
-running         keyed_order      minute/minute  after/after  now/now    now/fails
-running         webhook          minute/minute  after/after  now/now    now/fails
-running         keyed_webhook    minute/minute  after/after  now/now    now/fails
+running         order            minute/minute  after/after  now/now    now/now
+running         keyed_order      minute/minute  after/after  now/now    now/now
+running         webhook          minute/minute  after/after  now/now    now/now
+running         keyed_webhook    minute/minute  after/after  now/now    now/now
 running         unique           minute/lost    after/after  now/now    now/fails
-running         healing          minute/lost    after/after  now/now    now/fails
+running         healing          minute/lost    after/after  now/now    now/now
 running         periodic         minute/lost    after/after  now/now    now/fails
 finished        order            minute/now     after/now    now/now    now/now
 finished        keyed_order      minute/now     after/now    now/now    now/now
@@ -113,6 +117,8 @@ WATCHED_FOR = 3.0
 #: These wait for no expiry. They get the usual deadline, because a fault in them takes an hour.
 FAST = ("queued", "purged"), ("just_received", "busy")
 AT_NIGHT = pytest.mark.nightly(part="mishaps")
+#: Orders that have a plain task ship the ticket: as a link, or in their own place.
+HANDING_OVER = dict.fromkeys(("linked_order", "replaced_order"), RECIPES["keyed_order"])
 
 
 def scenes():
@@ -150,7 +156,7 @@ def new_scene(private_server, import_shop, launch_worker, stack, tmp_path):
             **more,
         }
         text = Path(mishaps.__file__).with_name("mishap_shop.py").read_text("utf-8")
-        shop = import_shop(f"{text}\nset_up({settings!r}, {RECIPES!r})")
+        shop = import_shop(f"{text}\nset_up({settings!r}, {RECIPES | HANDING_OVER!r})")
         scene = mishaps.Scene(shop, recipes, private_server, launch_worker)
         stack.enter_context(scene.held)
         return scene
@@ -201,8 +207,8 @@ def test_one_mishap_delays_one_call(new_scene, where, mishap, cells):
         assert bool(notes(f"{name} has raised")) == (this == "error")
         if others == "hour":
             assert scene.shop.app.tasks[name].holder("concert", "this").ttl_left > 3000
-        # The manual names these two gaps, in which no success is recorded.
-        may_run_again = this == "fails" or (where, mishap) == ("finished", "killed")
+        # The manual names this gap, in which no success is recorded.
+        may_run_again = (where, mishap) == ("finished", "killed")
         if scene.shop.app.tasks[name].lock_duplicate_window and not may_run_again:
             served = notes(f"{name} has served")
             assert len(served) == len(set(served)), f"{name} has run twice"
@@ -254,23 +260,6 @@ def test_a_worker_that_exits_in_a_restart_leaves_its_calls_to_others(new_scene, 
         wait_until(lambda: '"order"' not in "".join(broker.hvals("unacked")), "no order is left")
 
 
-@AT_NIGHT
-@pytest.mark.parametrize(
-    ("where", "setting"),
-    [("running", "result_backend_always_retry"), ("finished", "worker_max_tasks_per_child")],
-)
-def test_a_success_survives_a_restart_with_this_setting(new_scene, where, setting):
-    cells = dict.fromkeys(("order", "webhook"), ("now", "now"))
-    scene = new_scene(cells, **{setting: 1})
-    getattr(scene, where)()
-
-    scene.restart()
-    scene.add_free_worker()
-
-    watch(scene, cells, SECONDS)
-    assert scene.shop.notes("webhook has served") == ["this"]
-
-
 @pytest.mark.parametrize(
     ("first_call", "served"), [("success", "first"), ("failure", "second"), ("revoke", "second")]
 )
@@ -297,6 +286,187 @@ def test_a_unique_task_that_heals_itself_succeeds_once_if_its_message_was_only_s
     # Then the work is done once
     wait_until(lambda: set(map(scene.state, ids.values())) <= states.READY_STATES, "both end")
     assert scene.shop.notes("healing has served") == [ids[served]]
+
+
+# --- an outage as a body with a key or a window ends ---
+
+ORDERS = "keyed_order", "keyed_webhook", "order", *HANDING_OVER
+SERVERS = {
+    "results": ["result_backend"],
+    "locks": ["singleton_store_url"],
+    "broker": ["broker_url"],
+    "one Redis": ["result_backend", "singleton_store_url", "broker_url"],
+}
+#: What becomes of the process of the body: with --max-tasks-per-child, or after SIGTERM.
+EXITS = "stays", "is replaced", "is stopped"
+OUTAGES_IN_CI = ("one Redis", 2, "stays"), ("locks", 10, "is replaced")
+OUTAGES = [
+    *(
+        row(IN_CI if outage in OUTAGES_IN_CI else AT_NIGHT, *outage, "prefork")
+        for outage in product(SERVERS, (2, 10), EXITS)
+    ),
+    *(
+        row(AT_NIGHT, server, 10, "is stopped", pool)
+        for server, pool in product(("results", "locks"), ("threads", "gevent", "eventlet"))
+    ),
+]
+
+
+@pytest.fixture
+def failing_server():
+    with RedisServer("--appendonly", "yes") as server:
+        yield server
+
+
+def repeat_and_wait(scene):
+    """Send each order again, and wait until all have ended and their locks are free."""
+    ids = [mishaps.publish(task, "this") for task in scene.tasks]
+    wait_until(lambda: set(map(scene.state, ids)) <= states.READY_STATES, "the repeats end")
+    wait_until(lambda: not any(t.holder("concert", "this") for t in scene.tasks), "all are free")
+
+
+def assert_all_are_done_once(scene):
+    # The state of a replaced order is that of its plain task, which does not wait for Redis.
+    first = [task_id for name, task_id in scene.this.items() if name != "replaced_order"]
+    wait_until(lambda: set(map(scene.state, first)) <= states.READY_STATES, "the orders end")
+    repeat_and_wait(scene)
+    repeat_and_wait(scene)  # the first may have been answered for a lock that was left behind
+    notes = scene.shop.notes
+    assert {name: notes(f"{name} has served") for name in ORDERS} == {n: ["this"] for n in ORDERS}
+    assert set(map(scene.state, first)) == {states.SUCCESS}
+    assert sorted(notes("committed")) == sorted(set(ORDERS) - {"replaced_order"})
+    wait_until(lambda: set(notes("shipped")) == set(HANDING_OVER), "the tickets are shipped")
+
+
+@pytest.mark.parametrize(("server", "seconds", "process", "pool"), OUTAGES)
+def test_an_order_that_ends_in_an_outage_is_not_done_again(
+    failing_server, new_scene, server, seconds, process, pool
+):
+    urls = {name: failing_server.url(number) for number, name in enumerate(SERVERS[server])}
+    most_tasks = 1 if process == "is replaced" else None
+    scene = new_scene(ORDERS, worker_max_tasks_per_child=most_tasks, **urls)
+    scene.one = scene.start("one", "celery", pool=pool)
+    scene.send("running")
+    scene.wait_for_gates()
+
+    failing_server.kill()
+    scene.open_gates()
+    if process == "is stopped":
+        scene.one.kill("SIGTERM")
+    time.sleep(seconds)
+    failing_server.restart()
+    scene.add_free_worker()
+
+    assert_all_are_done_once(scene)
+
+
+@AT_NIGHT
+@pytest.mark.by_version
+def test_an_order_that_ends_while_rabbitmq_is_down_is_not_done_again(stack, new_scene):
+    rabbitmq = stack.enter_context(rabbitmq_or_skip())
+    options = {"confirm_publish": True}
+    scene = new_scene(ORDERS, broker_url=rabbitmq.url, broker_transport_options=options)
+    scene.running()
+
+    with rabbitmq.down():
+        scene.open_gates()
+        time.sleep(2)
+    scene.add_free_worker()
+
+    assert_all_are_done_once(scene)
+
+
+@AT_NIGHT
+@pytest.mark.by_version
+@pytest.mark.parametrize(
+    ("fault", "pool", "setting"),
+    [
+        ("SIGSTOP", "prefork", "task_time_limit"),
+        ("SIGSTOP", "prefork", "task_soft_time_limit"),
+        ("SIGSTOP", "gevent", "task_time_limit"),
+        ("SIGKILL", "prefork", "task_time_limit"),
+        ("SIGKILL", "threads", "result_backend_always_retry"),
+    ],
+)
+def test_an_order_commits_and_is_not_done_again_if_its_result_is_never_stored(
+    failing_server, new_scene, fault, pool, setting
+):
+    scene = new_scene(["keyed_order"], result_backend=failing_server.url(), **{setting: 12})
+    scene.one = scene.start("one", "celery", pool=pool)
+    scene.send("running")
+    scene.wait_for_gates()
+
+    failing_server.process.send_signal(signal.Signals[fault])
+    scene.open_gates()
+    wait_until(lambda: scene.shop.notes("committed"), "on_success is called")
+    wait_until(lambda: scene.tasks[0].holder("concert", "this") is None, "its lock is free")
+    failing_server.restart()
+
+    repeat = mishaps.publish(scene.tasks[0], "this")
+    wait_until(lambda: scene.state(repeat) == states.REVOKED, "the repeat is skipped")
+    assert scene.shop.notes("keyed_order has served") == ["this"]
+    assert "time limit (" not in scene.one.logs()
+
+
+# --- what else a Redis broker needs ---
+
+
+@pytest.mark.by_version
+@pytest.mark.parametrize(
+    ("pool", "acks"),
+    [
+        row(IN_CI, "gevent", "early"),
+        row(AT_NIGHT, "gevent", "late"),
+        row(AT_NIGHT, "eventlet", "early"),
+        row(AT_NIGHT, "eventlet", "late"),
+    ],
+)
+def test_runs_that_start_together_after_a_pause_are_all_acknowledged(
+    failing_server, new_scene, pool, acks
+):
+    # Given four times as many waiting calls as kombu has connections
+    scene = new_scene([], broker_url=failing_server.url())
+    task = scene.shop.app.tasks[f"singleton {acks}"]
+    scene.open_gates()
+    locks(scene.shop.app).pause(task, 3600)
+    scene.one = scene.start("one", "celery", pool=pool, concurrency=50)
+    calls = [str(number) for number in range(40)]
+    for call in calls:
+        task.apply_async((call,), ignore_result=True)
+    keys = [task.lock(call).key for call in calls]
+    wait_until(lambda: all(locks(scene.shop.app).status(key).waiting for key in keys), "all wait")
+
+    # When they are resumed while the broker is slow
+    with failing_server.client() as broker:
+        broker.client_pause(3000)
+        locks(scene.shop.app).resume(task)
+        wait_until(lambda: len(scene.shop.notes("twin has passed the gate")) >= 40, "all have run")
+
+        wait_until(lambda: not broker.hlen("unacked") or "ack" in errors(scene.one), "acks arrive")
+    assert errors(scene.one) == ""
+    assert Counter(scene.shop.notes(f"{task.name} starts")) == Counter(calls)
+
+
+def errors(worker):
+    return "\n".join(re.findall(r"(?:ERROR|CRITICAL)/.*", worker.logs()))
+
+
+def test_the_manuals_acl_for_the_broker_allows_backlogs_and_restores(private_server, new_scene):
+    page = (ROOT / "docs" / "operations" / "brokers.md").read_text("utf-8")
+    command = re.search(r"^ACL SETUSER celery .*", page, re.MULTILINE)[0]
+    with private_server.client() as broker:
+        broker.execute_command(*command.split())
+        url = private_server.url().replace("//", "//celery:PASSWORD@")
+        scene = new_scene(["keyed_order"], broker_url=url)
+        scene.in_a_backlog()
+
+        scene.killed()
+        let_entries_lapse(broker)
+        scene.add_free_worker()
+
+        served = partial(scene.shop.notes, "keyed_order has served")
+        wait_until(lambda: len(served()) == mishaps.AHEAD + 1 or broker.acl_log(), "all have run")
+        assert broker.acl_log() == []
 
 
 # --- a restart of the broker, beside a plain task ---
@@ -363,10 +533,7 @@ def wait_until_all_have_ended(scene):
 @pytest.mark.by_version
 @pytest.mark.parametrize(("pool", "acks", "ends"), TWINS)
 def test_a_restart_makes_no_task_start_more_often_than_its_plain_twin(new_scene, pool, acks, ends):
-    # On gevent, tasks that end together each need a connection for their ack, and kombu allows ten.
-    broker_options = {"max_connections": 100}
-    is_ignored = "without results" in ends
-    scene = new_scene([], task_ignore_result=is_ignored, broker_transport_options=broker_options)
+    scene = new_scene([], task_ignore_result="without results" in ends)
     notes = scene.shop.notes
     count = len(twin_names(acks)) * len(ENDINGS)
     # In the threads pool, half of them are still waiting for a thread.

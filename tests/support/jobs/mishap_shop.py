@@ -48,6 +48,17 @@ def work(self, event, who):
         # These calls are different work once they are a second apart, so each one counts.
         work = self.request.id if self.name in ("periodic", "healing") else who
         note(f"{self.name} has served", work)
+    if self.name == "replaced_order":
+        raise self.replace(ship.si(self.name))
+
+
+def commit(self, *_):
+    note("committed", self.name)
+
+
+@app.task
+def ship(name):
+    note("shipped", name)
 
 
 def end_as_told(self, ending):
@@ -120,4 +131,4 @@ def set_up(settings, recipes):
     for name, options in recipes.items():
         if "lock_idempotency_key" in options:
             options = {**options, "lock_idempotency_key": "who"}
-        app.task(work, name=name, base=SingletonTask, bind=True, **options)
+        app.task(work, name=name, base=SingletonTask, bind=True, on_success=commit, **options)

@@ -47,7 +47,8 @@ class Scene:
 
     def send(self, stop=""):
         for task in self.tasks:
-            self.this[task.name] = publish(task, "this", headers={"stop": stop})
+            link = self.shop.ship.si(task.name) if task.name == "linked_order" else None
+            self.this[task.name] = publish(task, "this", headers={"stop": stop}, link=link)
 
     def state(self, task_id):
         return self.shop.app.backend.get_state(task_id)

@@ -17,10 +17,10 @@ from celery.worker import state
 from celery.worker.request import Request
 from django.db import ConnectionHandler
 
+from celery_singleton_lock.callers.databases import reopen_dropped_connections
 from celery_singleton_lock.messages.requeueing import RequeueError
 from celery_singleton_lock.worker import local_redelivery
 from celery_singleton_lock.worker import request as request_module
-from celery_singleton_lock.worker.databases import reopen_dropped_connections
 from celery_singleton_lock.worker.local_redelivery import LocalRedelivery
 from support import django_settings
 

@@ -1,8 +1,8 @@
-"""Keeps Django's database connections usable in the worker's main process.
+"""Keeps Django's database connections usable for the result backend.
 
-Celery renews them around each task, but only in the process of the body. The main process uses them
-too, for the result backend and the signal receivers of a task that was revoked or killed. After a
-restart of the database, each such use would fail until the worker is restarted.
+Celery renews them only before and after a task, in the process of the body. After a restart of the
+database, a run that tries again to store its result would fail each time. So would the worker's
+main process, which stores the result of a task that was revoked or killed, and sends its signals.
 """
 
 from __future__ import annotations
