@@ -24,8 +24,6 @@ from support.waiting import DEADLINE, wait_until
 pytestmark = pytest.mark.by_version
 
 FILE = "the file"
-#: Whether the Redis backend wakes only one result object for each task id.
-WAKES_ONE = celery.VERSION < (5, 7)
 
 
 class Callers:
@@ -134,10 +132,7 @@ def as_set(callers):
 
 def get_of_a_set(callers):
     callers.finish()
-    try:
-        return as_set(callers).get(timeout=2 if WAKES_ONE else DEADLINE)  # all results are stored
-    except celery.exceptions.TimeoutError:
-        return "timeout"
+    return as_set(callers).get(timeout=DEADLINE)
 
 
 def join_of_a_set(callers):
@@ -172,7 +167,7 @@ SHARING = {
     forget: {"other": "PENDING"},
     revoke: {"other": "REVOKED"},
     terminate: {"other": "REVOKED"},
-    get_of_a_set: {"own": "timeout" if WAKES_ONE else [None, FILE]},
+    get_of_a_set: {"own": [None, FILE]},
 }
 #: Likewise, if it had succeeded before the second caller came.
 REPEATING = {
