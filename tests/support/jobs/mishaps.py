@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack
+from functools import partial
 
 from celery import states
 
@@ -155,7 +156,14 @@ class Scene:
         in_outage()
         self.server.restart()
         if self.one:
-            wait_until(lambda: self.one.logs().count("Connected to") > connections, "it is back")
+            wait_until(partial(self.has_reconnected, connections), "it is back")
+
+    def has_reconnected(self, connections):
+        """A worker that loses Redis again while it is connecting does not log its next success."""
+        if self.one.logs().count("Connected to") > connections:
+            return True
+        with self.server.client() as broker:
+            return broker.pubsub_numpat() > 0  # it listens for remote commands
 
     # --- two mishaps, the second during the recovery from the first ---
 
