@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from celery import Celery
+from celery._state import get_current_app
 from hypothesis import HealthCheck, settings
 from pytest_celery import (
     CeleryBackendCluster,
@@ -251,6 +252,14 @@ def _allow_more_open_files() -> None:
 def _no_revokes_of_other_tests() -> None:
     """A process notes its revokes for all apps, and asks the store more just after one."""
     revoked._sent = revoked._Sent()
+
+
+@pytest.fixture(autouse=True)
+def _no_current_app_of_other_tests() -> Iterator[None]:
+    """Celery uses the current app where it is given none, and that app then keeps a backend."""
+    before = get_current_app()
+    yield
+    before.set_current()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -66,6 +66,7 @@ def new_office(box_office):
             return task.name
 
         office = box_office(base=Committing, **options)
+        office.app.set_current()  # as in a worker: Celery sends a nested chord with the current app
         office.hooks = hooks
         office.plain_runs = names
         for name in ("ship", "alert"):

@@ -22,6 +22,7 @@ from pytest_celery import (
     CeleryTestWorker,
 )
 
+from celery_singleton_lock.internals import cached_connections
 from redis_server import RedisServer, given_url
 from support.apps import worker_app
 from support.patience import patient
@@ -117,6 +118,9 @@ def app(settings: dict[str, Any]) -> Iterator[Celery]:
         for name in ("CELERY_BROKER_URL", "CELERY_RESULT_BACKEND"):
             monkeypatch.delenv(name, raising=False)  # Celery lets them win over the settings
         worker_app.app.conf.update(settings)
+        # An earlier test may have used this app, which would then never read the workers' results.
+        for owner, attribute, empty in cached_connections(worker_app.app):
+            setattr(owner, attribute, empty)
         yield worker_app.app
         close_app(worker_app.app)
 
