@@ -40,6 +40,7 @@ _WORKER_STEPS = (
     _STORE_CHECK,
     "celery_singleton_lock.worker.monitoring:Monitoring",
     "celery_singleton_lock.worker.dead_child:DeadChildrenStep",
+    "celery_singleton_lock.worker.half_read:HalfReadStep",
     "celery_singleton_lock.worker.shutdown:ShutdownStep",
 )
 _CONSUMER_STEPS = (

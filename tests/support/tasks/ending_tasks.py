@@ -178,6 +178,14 @@ def _wait_once(self: Any, label: str) -> None:
         _wait_at_gate(label)
 
 
+def _raise_a_large_error(self: Any, label: str) -> None:
+    """It is too large for the pool's pipe, so the main process reads it in several parts."""
+    _wait_at_gate(label)
+    error = KeyError(label)
+    error.response = bytes(10_000_000)
+    raise error
+
+
 def _catch_the_soft_limit(self: Any, label: str) -> str:
     try:
         _wait_at_gate(label)
@@ -237,6 +245,7 @@ ACTIONS = {
     "replace, once": _replace_once,
     "wait": _wait,
     "wait, once": _wait_once,
+    "wait, raise a large error": _raise_a_large_error,
     "wait, catch the soft limit": _catch_the_soft_limit,
     "wait, ignore the end": _ignore_the_end,
     "hold the GIL": _hold_the_gil,
