@@ -118,7 +118,7 @@ def backlog_queues(app: Celery, connection: Any, queue: str) -> list[str]:
 
 
 def requeue(app: Celery, queue: str) -> None:
-    """Move all calls from the backlogs of a queue back into it, as before a rollback."""
+    """Move all calls from the backlogs of a queue back into it, as before an uninstall."""
     with app.connection_for_write() as connection, closing(open_broker(app, connection)) as broker:
         for backlog in broker.counts([queue]):
             while broker.requeue(backlog):

@@ -20,8 +20,6 @@ ON_PAGE = (
 )
 #: What the package is called in the tables.
 OURS = "celery-singleton-lock"
-#: Is in the name of each figure and row that is about an earlier version.
-_EARLIER = "version 0."
 
 
 class Spread(NamedTuple):
@@ -115,14 +113,13 @@ def markdown(sections: Sequence[Section], heading: str) -> str:
 
 
 def for_page(sections: Sequence[Section], heading: str) -> str:
-    """What users need of it: no goals, and no comparison with an earlier version."""
+    """What users need of it: the main tables, and no goals."""
     figures = [figure for section in sections for figure in section.figures]
-    summary = [(f.what, _cell(f.value)) for f in figures if _EARLIER not in f.what]
+    summary = [(f.what, _cell(f.value)) for f in figures]
     parts = [heading, "### Summary", _grid(("", "measured"), summary)]
     for table in (table for section in sections for table in section.tables):
         if table.title.startswith(ON_PAGE):
-            rows = {name: cells for name, cells in table.rows.items() if _EARLIER not in name}
-            parts.append(_table(table._replace(rows=rows)))
+            parts.append(_table(table))
     return "\n\n".join(parts) + "\n"
 
 

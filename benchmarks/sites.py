@@ -105,33 +105,28 @@ class Site:
 
     # --- workers ---
 
-    def start(
-        self, *slots: int, release: Path | None = None, times_jobs: bool = False
-    ) -> list[Worker]:
+    def start(self, *slots: int, times_jobs: bool = False) -> list[Worker]:
         """Start one worker for each number of slots, and return when all are ready.
 
-        ``release`` is a folder with another release of the package. ``times_jobs`` is for
-        :meth:`longest_job_wait`.
+        ``times_jobs`` is for :meth:`longest_job_wait`.
         """
-        workers = [self._launch(count, release or ROOT, times_jobs) for count in slots]
+        workers = [self._launch(count, times_jobs) for count in slots]
         for _ in workers:
-            package = Path(self._next(backlogged.READY))
-            if package.parents[1] != (release or ROOT):
-                raise RuntimeError(f"A worker has imported the wrong package: {package}")
+            self._next(backlogged.READY)
         return workers
 
-    def _launch(self, slots: int, package: Path, times_jobs: bool) -> Worker:
+    def _launch(self, slots: int, times_jobs: bool) -> Worker:
         name = f"worker-{uuid4().hex[:8]}@benchmarks"
         command = [sys.executable, "-m", "celery", "--quiet", "-A", backlogged.__name__, "worker"]
         command += f"--hostname={name}", f"--concurrency={slots}", "--loglevel=WARNING"
         command += "--without-mingle", "--without-gossip", "--without-heartbeat"
-        own = {"PYTHONPATH": f"{package}{os.pathsep}{ROOT}", "TMPDIR": str(self._folder)}
+        own = {"PYTHONPATH": str(ROOT), "TMPDIR": str(self._folder)}
         own[backlogged.JOB_WAITS] = "1" if times_jobs else ""
         with (self._folder / name).open("wb") as log:
             process = subprocess.Popen(
                 command,
                 env={**os.environ, **own, backlogged.SETTINGS: json.dumps(self._settings)},
-                cwd=self._folder,  # Python looks there first, so not where the package lies
+                cwd=self._folder,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

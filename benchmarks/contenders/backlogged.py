@@ -1,4 +1,4 @@
-"""Tasks that form long lines. Workers of an earlier release import this module too."""
+"""Tasks that form long lines."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from celery import Celery
 from celery.signals import worker_ready
 from kombu import Queue
 
-import celery_singleton_lock
 from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.app.locks import AppLocks
 
 #: The environment variable with the arguments of :func:`new_app`, as JSON.
 SETTINGS = "BENCHMARKS_BACKLOG"
@@ -65,13 +65,11 @@ def empty() -> None:
 def _report_ready(sender: Any, **_: Any) -> None:
     if os.environ.get(JOB_WAITS):
         threading.Thread(target=_time_jobs, args=(sender.app,), daemon=True).start()
-    _report(sender.app, READY, celery_singleton_lock.__file__)
+    _report(sender.app, READY, os.getpid())
 
 
 def _time_jobs(app: Celery) -> None:
     """Ten times a second, time how long the release of a killed child's lock would wait."""
-    from celery_singleton_lock.app.locks import AppLocks  # not in the earlier release
-
     longest = 0.0
     while True:
         began = time.monotonic()

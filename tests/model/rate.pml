@@ -1,7 +1,7 @@
 /* A rate of MOST starts in PERIOD ticks, for runs with lock_limit=math.inf.
  *
- * Each script is one atomic step. The accidents are a killed run, a lost answer, and a worker of an
- * earlier release that hands a seat over without a look at the rate.
+ * Each script is one atomic step. The accidents are a killed run, a lost answer, and a seat that is
+ * handed over although the rate is used up, as when an operator lowers the rate just after that.
  */
 
 #define RUNS 4

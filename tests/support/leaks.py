@@ -140,8 +140,7 @@ def _dismiss_closer(free_list: Any, thread: threading.Thread, _: pytest.MonkeyPa
 
 
 def _dismiss_retries(breaker: Any, _: threading.Thread, patch: pytest.MonkeyPatch) -> None:
-    if hasattr(breaker, "_send_retries"):  # else it is of an earlier release
-        patch.setattr(breaker, "_send_retries", lambda server, _: breaker._awaited[server].clear())
+    patch.setattr(breaker, "_send_retries", lambda server, _: breaker._awaited[server].clear())
 
 
 #: The name of a thread of the package → what makes it end.

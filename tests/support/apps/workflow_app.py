@@ -5,7 +5,7 @@ gets the same tasks from :func:`add_tasks`. Workers that include :mod:`shape_tas
 workflows of any shape. Beside the settings of worker_app, there are these:
 
 - ``never_looks``: the worker is gone before its first look at the waiting steps.
-- ``has_no_workflows``: the same tasks lock only their own run, as for an earlier release.
+- ``has_no_workflows``: the same tasks lock only their own run.
 """
 
 from __future__ import annotations

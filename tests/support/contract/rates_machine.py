@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 import sys
 from dataclasses import dataclass, field
-from typing import Any
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -32,15 +31,12 @@ FAST, SLOW, ONE = Rate(2, SHORT), Rate(3, LONG), Rate(1, SHORT)
 rates = st.sampled_from([(FAST,), (SLOW,), (FAST, SLOW), (ONE,)])
 terms = st.builds(Terms, st.sampled_from([UNLIMITED, 2, 1, 0]), rates | st.sampled_from([(), None]))
 ways = st.sampled_from(["here", "there", "awake", "queued", "never"])
-#: 0 is this release. An earlier one takes part if the machine has its store.
-releases = st.sampled_from([0, 0, 0, 1, 2])
 with_runs = precondition(lambda self: self.running)
 with_waiters = precondition(lambda self: self.waiting)
 
 
 @dataclass(eq=False)
 class Run:
-    store: Any
     terms: Terms
     token: str
     task_id: str
@@ -60,11 +56,11 @@ class Start:
 
 
 class RatesMachine(RuleBasedStateMachine):
-    """For any store. ``earlier`` are the stores of 64d00bf and fd2ca13, if those take part."""
+    """For any store."""
 
-    def __init__(self, store, clock, *earlier):
+    def __init__(self, store, clock):
         super().__init__()
-        self.store, self.clock, self.earlier = store, clock, earlier
+        self.store, self.clock = store, clock
         self.runs, self.waiting, self.running, self.starts = [], [], [], []
         #: Number in line → the run that got it.
         self.numbered = {}
@@ -84,17 +80,13 @@ class RatesMachine(RuleBasedStateMachine):
     def begin(self, seats, rates, crowd):
         self.deployed = Terms(seats, rates)
         for way in crowd:
-            self.come(None, way, 0)
+            self.come(None, way)
 
-    @rule(own=st.none() | terms, way=ways, release=releases, is_answer_lost=flags)
-    def come(self, own, way, release, is_answer_lost=False, task_id=""):
-        own, store, name = own or self.deployed, self.store, f"r{len(self.runs)}"
-        if release and self.earlier:  # neither knows a rate, and the first knows no seats
-            store = self.earlier[release - 1]
-            own = Terms(min(own.seats, 3)) if release == 2 and own.seats > 1 else PLAIN
-            way = "awake" if way == "queued" else way  # those can wait for each other for ever
-        process = f"{way}-{release if self.earlier else 0}" if way in ("here", "there") else ""
-        run = Run(store, own, own.token(name), task_id or name, way, process)
+    @rule(own=st.none() | terms, way=ways, is_answer_lost=flags)
+    def come(self, own, way, is_answer_lost=False, task_id=""):
+        own, name = own or self.deployed, f"r{len(self.runs)}"
+        process = way if way in ("here", "there") else ""
+        run = Run(own, own.token(name), task_id or name, way, process)
         self.runs.append(run)
         self.waiting.append(run)
         self.ask(run, is_answer_lost)
@@ -103,7 +95,7 @@ class RatesMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.retries)
     @rule(which=anybody)
     def retry_comes(self, which):
-        self.come(None, "queued", 0, task_id=self.retries.pop(which % len(self.retries)))
+        self.come(None, "queued", task_id=self.retries.pop(which % len(self.retries)))
 
     @with_waiters
     @rule(which=anybody, is_answer_lost=flags)
@@ -117,9 +109,9 @@ class RatesMachine(RuleBasedStateMachine):
         run = one_of(self.waiting, which)
         self.waiting.remove(run)
         self.report(run)
-        is_declined = run.store.decline(KEY, run.token)
-        run.store.release(KEY, run.token, may_wait=True)
-        if is_declined and run.store is self.store:
+        is_declined = self.store.decline(KEY, run.token)
+        self.store.release(KEY, run.token, may_wait=True)
+        if is_declined:
             self.check_the_first_in_line()
 
     @with_runs
@@ -127,18 +119,17 @@ class RatesMachine(RuleBasedStateMachine):
     def end(self, which, is_retried=False):
         run = one_of(self.running, which)
         self.running.remove(run)
-        if is_retried and run.store is self.store:
-            assert run.store.hold(KEY, run.token, LONG)
+        if is_retried:
+            assert self.store.hold(KEY, run.token, LONG)
             self.retries.append(run.task_id)
-        assert run.store.release(KEY, run.token)
-        if run.store is self.store:
-            self.check_the_first_in_line()
+        assert self.store.release(KEY, run.token)
+        self.check_the_first_in_line()
 
     @with_runs
     @rule(which=anybody)
     def start_again_in_another_process(self, which):
         run = one_of(self.running, which)
-        if run.store is self.store and not self.store.status(KEY).pause:
+        if not self.store.status(KEY).pause:
             self.running.remove(run)
             self.waiting.append(run)
             run.pid += 1
@@ -162,7 +153,7 @@ class RatesMachine(RuleBasedStateMachine):
     def beat(self):
         self.stall(1)
         for run in self.running:
-            assert run.store.renew(KEY, run.token, LONG)
+            assert self.store.renew(KEY, run.token, LONG)
             run.until = self.clock() + LONG
         for run in {run.process or run: run for run in reversed(self.waiting)}.values():
             self.look(run)
@@ -201,8 +192,6 @@ class RatesMachine(RuleBasedStateMachine):
         assert len({other.task_id for other in self.running}) == len(self.running)
         if any(not other.terms.seats for other in self.running):
             assert self.running == [run]
-        if run.store is not self.store:
-            return
         assert self.paused_until < self.clock()
         if is_new:
             assert len(self.running) <= self.limit_for([other.terms for other in self.running])
@@ -290,9 +279,9 @@ class RatesMachine(RuleBasedStateMachine):
         due_in = {"awake": None, "queued": SHORT}.get(run.way, 0.0)
         place = None if run.way == "never" else run.place._replace(due_in=due_in)
         request = LockRequest(KEY, run.token, LONG, Claimant(run.task_id, "w", run.pid), place)
-        answer = run.store.acquire(request)
+        answer = self.store.acquire(request)
         if is_answer_lost:  # the run asks twice, and starts once
-            answer = run.store.acquire(request)
+            answer = self.store.acquire(request)
         if answer.is_acquired or not place:
             self.waiting.remove(run)
         if answer.is_acquired:
@@ -313,7 +302,7 @@ class RatesMachine(RuleBasedStateMachine):
             runs = sorted(
                 ParkedRun(other.place.number, other.token, other.task_id) for other in parked
             )
-            run.store.park([Parked(KEY, run.process, "w", 7, runs)])
+            self.store.park([Parked(KEY, run.process, "w", 7, runs)])
         return {other.token: other for other in parked}
 
     def look(self, run, is_answer_lost=False):
@@ -321,13 +310,12 @@ class RatesMachine(RuleBasedStateMachine):
         if not (run.process and run.place.number):
             self.ask(run, is_answer_lost)
             return
-        parked, box = self.report(run), run.store.box_of(run.process, KEY)
-        if run.store is self.store:
-            self.check_the_first_in_line()
-        words = {call[1] for call in iter(lambda: run.store.await_call(box, 0), None)}
+        parked, box = self.report(run), self.store.box_of(run.process, KEY)
+        self.check_the_first_in_line()
+        words = {call[1] for call in iter(lambda: self.store.await_call(box, 0), None)}
         for word in sorted(words):
             if word in parked:
                 self.ask(parked[word], is_answer_lost)
             elif announced_in(word) is None:
-                run.store.decline(KEY, word)
+                self.store.decline(KEY, word)
         self.report(run)

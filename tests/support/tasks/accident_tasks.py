@@ -1,7 +1,7 @@
 """The tasks of the accident runner, and what their bodies write down; see worker_app.
 
-A worker has only the tasks that the setting ``accident_ways`` names. Earlier releases refuse the
-options that they do not know, and one workflow task changes how all tasks of its app run.
+A worker has only the tasks that the setting ``accident_ways`` names, because one workflow task
+changes how all tasks of its app run.
 """
 
 from __future__ import annotations
@@ -233,7 +233,7 @@ def _take(label: str, seconds: float) -> None:
 
 
 def _was_on_deck(self: Any) -> bool:
-    if self.app.conf.is_old_release or not isinstance(self, SingletonTask):
+    if not isinstance(self, SingletonTask):
         return False
     return celery_singleton_lock.body.run.Run.of(self).delivery.deck_ticket > 0
 

@@ -1,7 +1,4 @@
-"""Tasks with a ``lock_rate``, or that back off; see worker_app.
-
-Workers of earlier releases include this module too, and ignore the rates.
-"""
+"""Tasks with a ``lock_rate``, or that back off; see worker_app."""
 
 from __future__ import annotations
 
