@@ -656,7 +656,6 @@ def test_runs_that_get_their_seats_together_start_in_arrival_order(
 
 @pytest.mark.parametrize("how", IN_ONE_COMMAND)
 def test_the_wakeups_of_one_command_are_read_in_order(new_fleet, how):
-    # Workers of earlier releases start their runs in the order in which they read of them.
     fleet = new_fleet(3, limits=[3])
     (worker,) = fleet.workers
 

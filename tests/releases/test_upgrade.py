@@ -96,6 +96,25 @@ def test_a_call_that_waits_for_a_pause_covers_its_duplicates(reopen):
         wait_until_nothing_is_locked(shop)
 
 
+@pytest.mark.quick
+@after("paused_task")
+@pytest.mark.parametrize("is_shortened", [False, True], ids=["resumed", "shortened"])
+def test_the_pause_of_a_task_ends_for_all_its_locks_together(reopen, is_shortened):
+    shop = reopen()
+    task, operator = shop.tasks["wait"], locks(shop.app)
+
+    def pauses():
+        return [operator.status(task.lock(event).key).pause for event in ("gig", "fair")]
+
+    assert all(pauses())
+    if is_shortened:
+        operator.pause(task, 600)
+        assert all(pause.ttl_left <= 600 for pause in pauses())
+    else:
+        assert operator.resume(task)
+        assert not any(pauses())
+
+
 @after("queued_orders")
 def test_queued_orders_cover_their_repeats_and_run_once(reopen):
     shop = reopen()

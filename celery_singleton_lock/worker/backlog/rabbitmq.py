@@ -403,7 +403,7 @@ class RabbitMQ(Broker):
         declared = queue_named(self._consumer.task_consumer, queue)
         arguments = declared.queue_arguments or {}
         # Before 4.3, only a queue can have a timeout. But RabbitMQ does not compare it when a queue
-        # is declared again, so workers of release 0.2 can use that backlog all the same.
+        # is declared again, so a backlog that was declared without one can still be used.
         names = list(_INHERITED)
         if (3, 12) <= self._version < (4, 3):
             names.append(TIMEOUT_ARGUMENT)

@@ -49,7 +49,7 @@ class Backlog(NamedTuple):
 
     @property
     def name(self) -> tuple[str, str]:
-        """How it is listed. Earlier releases read two values, so the urgency is in the second."""
+        """How it is listed. The stored format has two values, so the urgency is in the second."""
         return self.queue, with_urgency(self.key, self.urgency)
 
     @property

@@ -68,6 +68,14 @@ def paused_call(shop: Shop) -> None:
         shop.wait_for_key("notes:refused:the first")
 
 
+@scene("wait")
+def paused_task(shop: Shop) -> None:
+    """One of its locks was in use when the pause began."""
+    task = shop.tasks["wait"]
+    with task.lock("gig"):
+        locks(shop.app).pause(task, 3600)
+
+
 @scene("order")
 def queued_orders(shop: Shop) -> None:
     for buyer in ("Ann", "Bob"):

@@ -10,7 +10,7 @@ from typing import Any
 #: Moments: µs since the epoch, as a number or as text; seconds; and ms, which are always to come.
 US, US_TEXT, S, MS = "<now, µs>", "<now, µs, as text>", "<now, s>", "<in half a minute, ms>"
 
-#: A lock with seats shows when its oldest seat was taken with a leading zero.
+#: Up to 0.6, a lock with seats has shown when its oldest seat was taken with a leading zero.
 PADDED_US_TEXT, MS_TEXT = "<now, µs, as text, after a 0>", "<in half a minute, ms, as text>"
 _MOMENTS_IN_TEXTS = {r"1\d{15}": US_TEXT, r"01\d{15}": PADDED_US_TEXT, r"1\d{12}": MS_TEXT}
 

@@ -23,8 +23,8 @@ local function leave_at_once()
   local shown = oldest == seat
     and call("HMGET", second, "task_id", "worker", "pid", "since_us", "fencing_token")
   local is_alive = shown and shown[1] or (not shown and oldest and call("EXISTS", oldest) == 1)
-  -- The guard has to end with the last seat, also if that seat's run is dead: it shuts out the
-  -- releases that know no seats, and they do not tidy up.
+  -- The guard has to end with the last seat, also if that seat's run is dead, because the lock
+  -- counts as held for as long as the guard is there.
   local before_last, last = unpack(call("ZRANGE", by_expiry, "-2", "-1"))
   local left_ms = last == seat and call("PTTL", before_last)
   if not is_alive or (left_ms or 0) < 0 or call("ZREM", by_expiry, seat) == 0 then
@@ -38,7 +38,7 @@ local function leave_at_once()
   call("DEL", seat, seat_of)
   if shown then  -- as update_guard() in guard.lua
     call("HSET", lock, "task_id", shown[1], "worker", shown[2], "pid", shown[3],
-      "since_us", "0" .. shown[4], "fencing_token", "0" .. shown[5])
+      "since_us", shown[4], "fencing_token", shown[5])
   end
   return true
 end

@@ -1,7 +1,7 @@
 -- The state of an entry, which is a lock, a seat or a reservation.
 --
--- No field says the state, because earlier releases read and write the same hashes. It follows from
--- owner_token, heir, fencing_token, follows and hold_ms:
+-- No field of the stored format says the state. It follows from owner_token, heir, fencing_token,
+-- follows and hold_ms:
 --
 -- "free"         the key does not exist
 -- "guard"        the lock has seats: see seats.lua
