@@ -26,7 +26,6 @@ copyright = f"2026, {author}"  # noqa: A001  # Sphinx' name for it
 extensions = [
     "myst_parser",
     "sphinx_copybutton",
-    "sphinx_reredirects",
 ]
 exclude_patterns = ["_build"]
 
@@ -37,35 +36,6 @@ html_search_scorer = str(ROOT / "docs" / "search_scorer.js")
 
 myst_heading_anchors = 4
 copybutton_exclude = ".linenos, .gp, .go"
-
-#: Pages that have moved, for people's links and bookmarks.
-redirects = {
-    "explanation/cost": "../operations/cost.html",
-    "explanation/how-it-is-tested": "guarantees.html",
-    "explanation/internals": "how-it-works.html",
-    "explanation/lock-keys": "../how-to/lock-per-customer.html",
-    "how-to/choose-a-policy": "choose-options.html",
-    "how-to/django-admin": "django.html#see-the-locks-in-the-admin",
-    "how-to/flask-and-fastapi": "other-frameworks.html#flask",
-    "how-to/long-backlogs": "wait-in-line.html#long-lines-and-backlogs",
-    "how-to/migrate-options": "migrate.html#translate-the-options",
-    "how-to/new-call-while-running": "choose-options.html#when-many-calls-come-close-together",
-    "how-to/own-base-classes": "other-frameworks.html#your-own-base-class",
-    "how-to/skipped-tasks-in-chains": "lock-a-workflow.html",
-    "how-to/two-limits": "limit-concurrency.html#two-limits-at-once-per-tenant-and-in-total",
-    "operations/choose-a-redis": "redis.html",
-    "operations/dashboard": "monitoring.html#grafana-dashboard-and-alerts",
-    "operations/how-far-one-redis-goes": "cost.html",
-    "operations/log-lines": "monitoring.html#logs",
-    "operations/metrics": "monitoring.html",
-    "operations/redis-is-down": "runbook.html#redis-is-down",
-    "operations/redis-settings": "redis.html",
-    "operations/what-changes-in-a-worker": "../reference/differences-from-plain-celery.html",
-    "reference/differences-from-a-plain-task": "differences-from-plain-celery.html",
-    "reference/log-lines": "../operations/monitoring.html#logs",
-    "reference/redis-keys": "../operations/redis.html#the-keys",
-    "reference/versions": "../tutorial/install.html#supported-versions",
-}
 
 LINK = re.compile(r"\[([^\]]+)\]\((\.\./[^)#\s]+)[^)]*\)")
 
