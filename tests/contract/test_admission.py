@@ -1,4 +1,4 @@
-"""Whom our own stores let in: in a pause, and with a reused task id. Users' stores need not."""
+"""Whom the stores let in: in a pause, and with a reused task id."""
 
 from __future__ import annotations
 

@@ -104,9 +104,7 @@ def test_different_calls_with_one_lock_all_run(office):
 EXEMPTIONS = {
     "a retry": lambda message: message.headers.update(retries=1),
     "redelivered": lambda message: message.delivery_info.update(redelivered=True),
-    "requeued without a count of outages": lambda message: message.headers[
-        HEADER
-    ].pop(),
+    "requeued without a count of outages": lambda message: message.headers[HEADER].pop(),
 }
 
 

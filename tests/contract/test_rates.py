@@ -1,4 +1,4 @@
-"""Rates and overrides in our own stores, by a clock that the test moves."""
+"""Rates and overrides in both stores, by a clock that the test moves."""
 
 from __future__ import annotations
 

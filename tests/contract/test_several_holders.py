@@ -188,16 +188,12 @@ def test_doctor_reports_the_unresponsive_worker_of_any_holder(singleton_says, on
 
 
 @pytest.mark.parametrize(
-    ("told", "differs"),
-    [({"lock_limits": {"sync": 3}}, []), ({"lock_limits": {"sync": 5}}, ["5"]), ({}, ["1"])],
+    ("limits", "differs"), [({"sync": 3}, []), ({"sync": 5}, ["5"]), ({}, ["1"])]
 )
-def test_doctor_compares_limits_also_with_an_earlier_release(
-    singleton_says, app, key, told, differs
-):
+def test_doctor_compares_limits(singleton_says, app, key, limits, differs):
     def there(probe):
         setup = app.control.say["singleton_parked"][HERE](probe)["setup"]
-        del setup["lock_limits"]
-        return {"setup": {**setup, **told}}
+        return {"setup": {**setup, "lock_limits": limits}}
 
     app.control.say["registered"] = {worker: ["sync [lock_name=sync]"] for worker in (HERE, THERE)}
     app.control.say["singleton_parked"][THERE] = there

@@ -103,9 +103,7 @@ def test_the_end_of_a_run_leaves_the_entry_of_a_later_delivery(client, new_worke
 
 
 @WITHOUT_THREAD
-def test_thousands_of_entries_come_and_go_in_the_form_that_earlier_releases_read(
-    client, new_worker
-):
+def test_thousands_of_entries_come_and_go_in_the_stored_format(client, new_worker):
     worker = new_worker()
     for numbers in (range(10_000), range(9000, 11_500)):
         for request in worker.waiting.requests():

@@ -10,6 +10,7 @@ from celery import states
 
 from celery_singleton_lock import locks
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.features.delivery_limit import count_start
 from celery_singleton_lock.locking.keys import message_key
 from celery_singleton_lock.worker.backlog.record import BacklogRecord
 from celery_singleton_lock.worker.brokers.base import Backlog
@@ -231,7 +232,7 @@ def test_the_starts_of_a_crashing_run_still_count(reopen):
     shop = reopen()
     key = message_key(shop.tasks["skip"].lock("gig").key, "starts", "a message")
 
-    assert AppLocks.of(shop.app).store.count_start(key, "three", 3600) == 3
+    assert count_start(AppLocks.of(shop.app).store, key, "three", 3600) == 3
 
 
 @pytest.mark.nightly(part="releases")

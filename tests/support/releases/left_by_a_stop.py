@@ -14,6 +14,7 @@ from uuid import UUID
 
 from celery_singleton_lock import locks
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.features.delivery_limit import count_start
 from celery_singleton_lock.locking.keys import message_key
 from celery_singleton_lock.worker.backlog.record import BacklogRecord
 from celery_singleton_lock.worker.brokers.base import Backlog
@@ -164,7 +165,7 @@ def crashing_run(shop: Shop) -> None:
     """Its queue has a delivery limit, so its starts are counted."""
     key = message_key(shop.tasks["skip"].lock("gig").key, "starts", "a message")
     for owner_token in ("one", "two"):
-        AppLocks.of(shop.app).store.count_start(key, owner_token, 3600)
+        count_start(AppLocks.of(shop.app).store, key, owner_token, 3600)
 
 
 def leave(url: str, name: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""No period has too many starts. Skipped for a store that knows no rates.
+"""No period has too many starts.
 
 The owner token ``"9.a/2/60000"`` is of run a, which allows nine runs at once, and two starts in
 60,000 ms. Without ``9.``, it needs the whole lock.
@@ -14,9 +14,6 @@ from .limits import KEY, Room
 @pytest.fixture(params=["", "9."], ids=["alone", "seats"])
 def rated(store, request):
     """Has short runs ask for the lock, and returns the letters of those that started."""
-    lacks_seats = request.param and not store.knows_limits
-    if not store.knows_rates or lacks_seats:
-        pytest.skip("this store does not count starts: its knows_rates is False")
 
     def rated(letters, rates, times=1):
         started = ""
