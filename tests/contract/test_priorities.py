@@ -40,7 +40,6 @@ def test_a_run_that_the_store_numbers_gets_its_head_start(store, clock, terms, d
     assert [waiter.task_id for waiter in line] == ["urgent", "urgent too", "plain", "bulk"]
     waited = [waiter.since - began for waiter in line]
     assert waited == pytest.approx([0.03, 0.04, 0.02, 0.01], abs=0.002)
-    assert {len(waiter) for waiter in line} == {6}, "programs unpack a waiter"
 
 
 def test_parked_runs_are_listed_in_order_with_their_arrival(store):

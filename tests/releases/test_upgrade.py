@@ -108,6 +108,7 @@ def test_the_pause_of_a_task_ends_for_all_its_locks_together(reopen, is_shortene
         return [operator.status(task.lock(event).key).pause for event in ("gig", "fair")]
 
     assert all(pauses())
+    assert list(operator) == [], "the copy of the pause is no lock"
     if is_shortened:
         operator.pause(task, 600)
         assert all(pause.ttl_left <= 600 for pause in pauses())
@@ -133,6 +134,8 @@ def test_queued_orders_cover_their_repeats_and_run_once(reopen):
 @after("keyed_orders")
 def test_orders_with_an_idempotency_key_cover_their_repeats(reopen):
     shop = reopen()
+    for key in shop.redis.keys("*:first:*"):
+        shop.redis.expire(key, 3600)  # it has only a minute, which a very busy machine may take
 
     finished, queued, new = (shop.tasks["keyed"].delay(*ORDER, n) for n in ("Ann", "Bob", "Cy"))
 
@@ -186,7 +189,11 @@ def test_a_joined_call_gets_the_result_of_the_one_that_ran_instead_of_its_holder
 @pytest.mark.quick
 @after("revoked_call", "revoked_call_without_waits")
 def test_a_revoked_call_covers_no_duplicate(reopen):
-    assert not reopen().tasks["unique"].delay("gig").is_duplicate
+    shop = reopen()
+    task = shop.tasks["unique"]
+    assert task.holder("gig").task_id == shop.id_of("the revoked")
+
+    assert not task.delay("gig").is_duplicate
 
 
 @after("revoked_call", "revoked_call_without_waits")

@@ -637,7 +637,7 @@ def test_the_order_survives_a_warm_stop_and_the_queue_is_not_left_empty(fleet, c
 
         fleet.stop(worker)
 
-        if count == 120:  # its backlog is small, so that a rollback needs no further step
+        if count == 120:  # its backlog is small, so that an uninstall needs no further step
             wait_until(lambda: fleet.queued() == count, "all are in the queue")
         else:
             assert 0 < fleet.queued() <= MOST_HELD

@@ -3,7 +3,7 @@
 There is one backlog for each queue and lock. A worker parks the first runs of a line, and moves the
 others to the backlog, each with its place in line. Every worker of the queue then fetches a few at
 a time. The broker also has the list of backlogs, so neither a worker nor the lock store has to
-survive. If no worker looks after a backlog, as after a rollback, its calls return to their queue.
+survive. If no worker looks after a backlog, as after an uninstall, its calls return to their queue.
 
 - ``redis``, ``rabbitmq``: how these two store a backlog. Other brokers have no backlogs.
 - ``channels``, ``record``: on RabbitMQ, how a worker consumes them, and a second list of them.

@@ -2,7 +2,7 @@
 
 A backlog is a durable queue of the same type as the queue that its calls came from, and is named
 ``<queue>.singleton-backlog.<digest>``. Each worker consumes it with a small prefetch limit. A call
-that nobody fetches is dead-lettered to its own queue after a day, also after a rollback.
+that nobody fetches is dead-lettered to its own queue after a day, also after an uninstall.
 
 AMQP cannot list queues, so ``<queue>.singleton-backlogs`` has a message with the lock key of each
 backlog. It lasts as long as the calls that were added with it can. :mod:`.record` is a second list.

@@ -86,7 +86,8 @@ def _hand_back(mover: Mover, calls: Sequence[Call], empty: Collection[str]) -> N
         broker.wait_for_acks()  # until then, a quorum queue still counts this worker as attending
     if empty:
         not_empty = {call.backlog.queue for call in calls}
-        # A rollback may follow a stop. Otherwise calls stay where `singleton discard` reaches them.
+        # After a stop, the next worker may lack this package or a task that waits, and not look for
+        # backlogs. Otherwise calls stay where `singleton discard` reaches them.
         most = RETURNED_AT_STOP if mover.jobs.is_stopping else 0
         mover.ask(
             partial(_fill, broker, empty, not_empty, most, dict(mover.fetcher.sizes)),

@@ -240,7 +240,7 @@ class SQS(Broker):
         headers = message.headers
         task = self._app.tasks.get(headers.get("task"))  # protocol 1 is not debounced
         options = getattr(task, "_singleton_options", None)
-        if options is None or HEADER in headers:  # an older release has requeued it
+        if options is None or HEADER in headers:  # it has been requeued already
             return False
         is_debounced = options.policy.needs_delayed_calls and headers.get("eta")
         can_be_interrupted = options.policy.interrupts and task.acks_late

@@ -33,7 +33,10 @@ def take(client: redis.Redis) -> dict[str, Any]:
 
 
 def restore(snapshot: dict[str, Any], client: redis.Redis, age: int = 0) -> None:
-    """Write a snapshot as if it had been taken ``age`` seconds ago. Its times keep their order."""
+    """Write a snapshot as if it had been taken ``age`` seconds ago.
+
+    Times that are numbers are all moved by the same amount. Celery's dates stay as they are.
+    """
     shift = int(time.time()) - 1 - age - snapshot["at"]
 
     def shifted(found: re.Match[str]) -> str:

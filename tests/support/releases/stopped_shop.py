@@ -126,6 +126,7 @@ if __name__ == "__main__":
     def note_refusal(event: Any, **_: Any) -> None:
         shop.redis.set(f"notes:refused:{event.task_id}", event.outcome)
 
+    shop.app.conf.worker_pool_start_method = "fork"  # a spawned process would lack the tasks
     quiet = "--without-gossip", "--without-mingle", "--without-heartbeat"
     how = f"--queues={queue}", f"--hostname={queue}@shop", "--concurrency=2"
     shop.app.worker_main(["worker", *quiet, *how])
