@@ -20,6 +20,11 @@ GONE = "That worker responds, but no longer has this task"
 UNKNOWN = "Could not ask that worker, because the broker is unreachable"
 
 
+def has_parked(key, number):
+    """What a worker answers if the run waits there."""
+    return {"key": key, "number": number, "arrival": number}
+
+
 @pytest.fixture
 def key(take, store):
     """A lock that is held. The store says that the worker THERE has parked "run" for it."""
@@ -46,7 +51,7 @@ def why(singleton_says):
 )
 def test_the_worker_is_asked_whether_it_still_has_the_run(app, key, why, worker, expected):
     app.control.say["singleton_parked"] = {
-        "alive": {THERE: {"key": key, "number": 1}},
+        "alive": {THERE: has_parked(key, 1)},
         "dead": {},
         "started again": {THERE: {}},
     }[worker]
@@ -62,7 +67,7 @@ def test_the_worker_is_asked_whether_it_still_has_the_run(app, key, why, worker,
 def test_a_redelivered_run_is_found_at_its_new_place(app, store, key, why, worker, listed, number):
     runs, in_all = [ParkedRun(number, "again", listed)], 1 if listed == "run" else 2
     store.park([Parked(key, "new", worker, 10, runs, in_all=in_all)])
-    app.control.say["singleton_parked"] = {worker: {"key": key, "number": number}}
+    app.control.say["singleton_parked"] = {worker: has_parked(key, number)}
 
     remarks, found = why()
 
@@ -90,7 +95,7 @@ def test_a_run_that_is_parked_but_not_reported_yet_waits_for_its_lock(
         store.reserve(key[:-4] + "0000", Claimant("run", HERE, 1), 60.0)
     app.control.say["query_task"] = {THERE: {"run": ("scheduled", message)} if by_id else {}}
     app.control.say["scheduled"] = {THERE: [{"request": message}]}
-    app.control.say["singleton_parked"] = {THERE: {"key": key, "number": 1}}
+    app.control.say["singleton_parked"] = {THERE: has_parked(key, 1)}
 
     remarks, found = why()
 
@@ -136,7 +141,7 @@ def test_other_workers_are_not_queried_if_the_runs_own_worker_has_it(
     app, store, key, singleton_says
 ):
     store.park([Parked(key, "late", "celery@late", 10, [ParkedRun(5, "by-z", "z")], in_all=20)])
-    app.control.say["singleton_parked"] = {THERE: {"key": key, "number": 1}}
+    app.control.say["singleton_parked"] = {THERE: has_parked(key, 1)}
     app.control.inspect = Mock(wraps=app.control.inspect)
 
     singleton_says("why", "run")

@@ -198,11 +198,11 @@ class RatesMachine(RuleBasedStateMachine):
         override = self.override("rate")
         for rate in self.rates_for(run.terms):
             # The store remembers a start for the periods that it knows of at that time.
+            is_overridden = override and any(one.period >= rate.period for one in override.value)
             known = [
                 start
                 for start in self.starts_within(rate)
-                if start.period >= rate.period
-                or (override is not None and start.override is override)
+                if start.period >= rate.period or (is_overridden and start.override is override)
             ]
             assert len(known) < rate.starts, f"one start too many for {rate}"
         if self.rates_for(run.terms):
