@@ -61,7 +61,7 @@ def _app_with_lines(server: RedisServer, processes: int, count: int) -> Any:
         store.acquire(LockRequest(key, "holder", STAYS, holder))
     for n in range(processes):
         run = ParkedRun(n + 1, token_hex(16), str(uuid4()) if n else WAITING_RUN)
-        store.park_and_doze([Parked(keys[n % count], token_hex(8), f"celery@{n}", 1, [run])])
+        store.park([Parked(keys[n % count], token_hex(8), f"celery@{n}", 1, [run], may_doze=True)])
     with server.client() as client:
         keep_all = "for _, k in ipairs(redis.call('KEYS', '*')) do redis.call('EXPIRE', k, %d) end"
         client.eval(keep_all % STAYS, 0)

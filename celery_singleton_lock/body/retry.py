@@ -141,25 +141,26 @@ def _reserve(run: Run, call: Call, seconds: float) -> list[str]:
     options = call.options
     lock_key = run.locks.address.key_prefix + call.key
     key = reserved_key(options, lock_key)
-    claimant = call.claimant(lock_key, run.id, run.is_result_ignored, run.may_expire)
+    claimant = call.claimant(run.id, run.is_result_ignored, run.may_expire)
+    queued = call.queued(lock_key, claimant)
     # A lock that the run keeps names the call of this attempt, so a retry with other arguments
     # needs its own key too.
     keeps_lock = options.reserves_lock_for_retry and key == run.key and run.own_lease.is_held
     is_same = is_same_call(claimant.call, run.own_lease.request.claimant.call)
-    lock_covers_retry = is_same or claimant.yields_to_any
+    lock_covers_retry = is_same or queued.yields_to_any
     if keeps_lock and lock_covers_retry:
         return [key]
     kept = [key] if keeps_lock else []
-    possible_keys = claimant.possible_keys(key)
+    possible_keys = queued.possible_keys(key)
     if not possible_keys:
         return kept
     if key == run.key and run.own_lease.is_held:
-        claimant.unfit_holder = run.id  # or the store would refuse the retry for this attempt
+        queued.unfit_holder = run.id  # or the store would refuse the retry for this attempt
     ttl = min(seconds + options.lock_reservation_ttl, LONGEST)
     try:
-        answer = run.locks.store.reserve(key, claimant, ttl)
-        while not answer.is_reserved and claimant.rule_out(answer):  # a retry is never a duplicate
-            answer = run.locks.store.reserve(key, claimant, ttl)
+        answer = run.locks.store.reserve(key, claimant, ttl, queued)
+        while not answer.is_reserved and queued.rule_out(answer):  # a retry is never a duplicate
+            answer = run.locks.store.reserve(key, claimant, ttl, queued)
     except StoreError as error:
         logger.warning(
             "%s. Could not reserve the lock for the retry, so a duplicate may be published "

@@ -12,7 +12,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..callers.results import RedeliverLocally, Requeued, end_succeeded_copy
 from ..errors import Holder, StoreError
-from ..locking.stores.base import Acquisition, Place, PlaceOnDeck
+from ..locking.stores.base import Acquisition, Place
 from ..locking.stores.constants import is_same_task_id
 from ..messages.headers import GENERATION
 from ..messages.timing import seconds_to_expiry
@@ -63,8 +63,9 @@ def acquire_on_deck(run: Run) -> Acquisition:
     """Acquire the lock as soon as its holder releases it, or return the run to the main process."""
     # A run that returns keeps its owner token. A late release would free the lock of its next try.
     run.own_lease.retrier = None
+    place = Place(run.waiting.place, run.waiting.served, due_in=0.0, is_on_deck=True)
     try:
-        answer = acquire(run, PlaceOnDeck(run.waiting.place, run.waiting.served, due_in=0.0))
+        answer = acquire(run, place)
     except SoftTimeLimitExceeded:  # this process was frozen, and the limit is meant for the body
         raise RedeliverLocally("it was interrupted before its body", {}) from None
     except Requeued:  # the store is down, and the next try has another token

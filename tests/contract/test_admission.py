@@ -8,7 +8,6 @@ from celery_singleton_lock.locking.keys import wildcard_of
 from celery_singleton_lock.locking.stores.base import (
     CONTINUED,
     MOST_PASSES,
-    Attempt,
     Claimant,
     LockRequest,
     Place,
@@ -34,11 +33,10 @@ def token(store, limit):
 
 @pytest.fixture
 def ask(store, token):
-    def ask(name, place=None, message=None, period=0.0):
-        claimant = Claimant(name, "here", 7)
-        if message:
-            claimant = Attempt.of(Claimant("reused", "here", 7), message, period)
-        return store.acquire(LockRequest(KEY, token(name), LONG, claimant, place))
+    def ask(name, place=None, message="", period=0.0):
+        claimant = Claimant("reused" if message else name, "here", 7)
+        request = LockRequest(KEY, token(name), LONG, claimant, place)
+        return store.acquire(request._replace(message=message, period=period))
 
     return ask
 
@@ -86,8 +84,8 @@ def test_a_kept_lock_is_for_the_same_call_only(store, ask, token, is_for_retry, 
 
 def test_a_reused_task_id_gets_a_free_seat(store):
     for owner in ("3.a", "3.b", "3.c"):
-        claimant = Attempt.of(Claimant("reused", "here", 7), owner, LONG)
-        assert store.acquire(LockRequest(KEY, owner, LONG, claimant)).is_acquired
+        request = LockRequest(KEY, owner, LONG, Claimant("reused", "here", 7))
+        assert store.acquire(request._replace(message=owner, period=LONG)).is_acquired
         store.release(KEY, owner, LONG)
 
     assert len(store.seats([KEY])[0]) == 3

@@ -342,7 +342,7 @@ def test_a_thread_that_starts_only_after_the_cancellation_does_not_ask(anvils, m
 def test_the_thread_of_a_cancelled_coroutine_is_woken_from_its_doze(
     app, anvils, store, monkeypatch
 ):
-    if not hasattr(store, "_client"):
+    if not store.is_shared_between_processes:
         pytest.skip("no process dozes in this store")
     another_holds(app, anvils.key)
     popped, is_dozing = [], threading.Event()

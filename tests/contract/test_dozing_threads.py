@@ -18,7 +18,6 @@ from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import ROUSED, Parked, ParkedRun
 from celery_singleton_lock.locking.stores.client import connections
-from celery_singleton_lock.locking.stores.redis import RedisStore
 from celery_singleton_lock.worker.waiting import reporter
 from support.fake_clock import FakeClock
 from support.patience import change_script_calls
@@ -101,7 +100,7 @@ def wait_until_blocked(client):
 
 
 def test_a_process_that_dozes_is_handed_its_lock_on_every_kind_of_redis(store, dozing):
-    if not isinstance(store, RedisStore):
+    if not store.is_shared_between_processes:
         pytest.skip("no process dozes in this store")
     calls, heard = dozing(store)
 
@@ -168,7 +167,7 @@ def test_resuming_a_task_wakes_a_process_that_started_dozing_during_the_pause(ap
 
     key = report.lock(1).key
     locks(app).pause(report, HOUR)
-    assert own_store.park_and_doze([Parked(key, "here", "here", 7, RUNS)])[key].seconds
+    assert own_store.park([Parked(key, "here", "here", 7, RUNS, may_doze=True)])[key].seconds
 
     locks(app).resume(report)
 

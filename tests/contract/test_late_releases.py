@@ -14,7 +14,7 @@ import pytest
 
 from celery_singleton_lock import StoreError
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.locking.stores.redis import RedisStore
+from celery_singleton_lock.locking.stores import store_from_url
 from redis_server import RedisServer
 from support.contract.box_office import BoxOffice
 from support.contract.scope_fleet import dies, dies_once_it_is_stored
@@ -32,7 +32,7 @@ def server():
 @pytest.fixture
 def office(server):
     with (
-        closing(RedisStore.from_url(patient(server.url()))) as store,
+        closing(store_from_url(patient(server.url()), "the test")) as store,
         closing(BoxOffice(store, lock_ttl=LOCK_TTL, **RECIPES["order"])) as office,
     ):
         yield office

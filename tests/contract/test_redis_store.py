@@ -19,15 +19,14 @@ from celery_singleton_lock.locking.keys import sibling_key
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import (
-    Attempt,
     Claim,
     Claimant,
     Doze,
     Generation,
     LockRequest,
     Mark,
+    Parked,
     ParkedRun,
-    ParkedWithoutSlot,
     Place,
     Reserved,
     Window,
@@ -264,37 +263,32 @@ UPDATE, RESERVED = (
 HOLDER = Holder("a", "b", 1, 2.0, 3)
 FLOW = Workflow(KEY, "flow-a", "shop.buy", "a", 3, 2_000_000, 60.0, 60.0, generation=1)
 WINDOW = Window("singleton:{7}:succeeded:1:report:42:c1", 1, 2, True, 60.0)
-ATTEMPT = Attempt.of(ME, "m", 1.0)
-ATTEMPT.window = WINDOW
-QUEUED_CALL = QueuedCall(*ME)
-QUEUED_CALL.own_key = "singleton:{7}:first:1:report:42:c1"
-QUEUED_CALL.unfit_twin = "a"
-QUEUED_CALL.window = WINDOW
+QUEUED_CALL = QueuedCall("singleton:{7}:first:1:report:42:c1", unfit_twin="a", window=WINDOW)
 #: Script → a question for which the store has to give it all that its header names.
 ASKED = {
-    redis_store.ACQUIRE: lambda store: store.acquire(
-        LockRequest(KEY, "a", 60.0, ATTEMPT, PLACE, RESERVED, UPDATE, MARK)
+    redis_store.lease.ACQUIRE: lambda store: store.acquire(
+        LockRequest(KEY, "a", 60.0, ME, PLACE, RESERVED, UPDATE, MARK, "m", 1.0, WINDOW)
     ),
-    redis_store.RENEW: lambda store: store.renew(KEY, "a", 60.0),
-    redis_store.RENEW_SEAT: lambda store: store.renew(KEY, "2.a", 60.0),
+    redis_store.lease.RENEW: lambda store: store.renew(KEY, "a", 60.0),
+    redis_store.lease.RENEW_SEAT: lambda store: store.renew(KEY, "2.a", 60.0),
     redis_store.admin.HOLDERS: lambda store: store.seats([KEY]),
-    redis_store.RELEASE: lambda store: store.record_and_release(
+    redis_store.lease.RELEASE: lambda store: store.record_and_release(
         Success(Window(KEY, 1, 1, False, 60.0), HOLDER, retry_key=KEY), KEY, "a", MARK
     ),
     redis_store.line.DECLINE: lambda store: store.decline(KEY, "a"),
-    redis_store.HOLD: lambda store: store.hold(KEY, "a", 60.0),
-    redis_store.RESERVE: lambda store: store.reserve(KEY, QUEUED_CALL, 60.0),
-    redis_store.RECORD_SUCCESS: lambda store: store.record_success(WINDOW, HOLDER),
-    redis_store.FIND_SUCCESS: lambda store: store.find_success(WINDOW),
+    redis_store.lease.HOLD: lambda store: store.hold(KEY, "a", 60.0),
+    redis_store.lease.RESERVE: lambda store: store.reserve(KEY, ME, 60.0, QUEUED_CALL),
+    redis_store.lease.RECORD_SUCCESS: lambda store: store.record_success(WINDOW, HOLDER),
+    redis_store.lease.FIND_SUCCESS: lambda store: store.find_success(WINDOW),
     redis_store.checks.AGREE: lambda store: store.agree([KEY]),
-    redis_store.line.PARK: lambda store: store.park_and_doze(
-        [ParkedWithoutSlot(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")])]
+    redis_store.line.PARK: lambda store: store.park(
+        [Parked(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")], may_doze=True, has_no_slot=True)]
     ),
     redis_store.line.DOZE: lambda store: store.doze(KEY, "a", 60.0),
     redis_store.line.DOZE_ON: lambda store: store.doze_on("m", {KEY: Doze(LONGEST_DOZE)}),
     redis_store.line.ROUSE: lambda store: store.rouse(KEY),
-    redis_store.CANCEL: lambda store: store.cancel(KEY, "a", 1.0, PLACE),
-    redis_store.RESTORE: lambda store: store.restore(KEY, "a", 60.0, HOLDER, "4"),
+    redis_store.lease.CANCEL: lambda store: store.cancel(KEY, "a", 1.0, PLACE),
+    redis_store.lease.RESTORE: lambda store: store.restore(KEY, "a", 60.0, HOLDER, "4"),
     redis_store.admin.STATUS: lambda store: store.status(KEY),
     redis_store.admin.PLACES: lambda store: store.lines([KEY]),
     redis_store.admin.FORCE_RELEASE: lambda store: store.force_release(KEY, HOLDER),
@@ -361,7 +355,7 @@ def test_a_plain_run_sends_only_the_keys_and_values_that_it_needs(call_for):
 @pytest.mark.parametrize("names", [["own_tokn"], ["own_token", "may_wat"], ["mark_ms"]])
 def test_a_misspelt_or_missing_script_parameter_is_an_error(names):
     with pytest.raises(TypeError, match=names[-1]):
-        redis_store.RELEASE.argument_order(*names)
+        redis_store.lease.RELEASE.argument_order(*names)
 
 
 @pytest.mark.parametrize(

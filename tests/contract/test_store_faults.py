@@ -10,7 +10,7 @@ import pytest
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest, Mark, Place
-from celery_singleton_lock.locking.stores.redis import ACQUIRE, HOLD, RELEASE, RENEW
+from celery_singleton_lock.locking.stores.redis.lease import ACQUIRE, HOLD, RELEASE, RENEW
 from redis_server import RedisServer
 from support.started.fault_proxy import FaultProxy
 

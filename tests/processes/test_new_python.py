@@ -76,3 +76,28 @@ def test_other_processes_import_neither_the_workers_code_nor_the_verbs(program):
 
     assert "celery_singleton_lock.task" in modules
     assert not modules & {"celery_singleton_lock.worker", "celery_singleton_lock.cli.common"}
+
+
+ON_REDIS = """
+import sys
+from celery import Celery
+from celery.contrib.testing.worker import start_worker
+from celery_singleton_lock import SingletonTask, locks
+
+for is_eager in False, True:
+    app = Celery(broker=sys.argv[1], backend=sys.argv[1], changes={"task_always_eager": is_eager})
+    @app.task(base=SingletonTask, name="double", lock_scope="one_in_total", shared=False)
+    def double(number):
+        return 2 * number
+    with start_worker(app, perform_ping_check=False):
+        assert double.delay(21).get(timeout=60) == 42
+    with double.lock(1):
+        assert list(locks(app))
+    assert "lupa" not in sys.modules
+import celery_singleton_lock.testing
+assert "lupa" in sys.modules
+"""
+
+
+def test_a_worker_and_a_caller_that_use_redis_never_import_lupa(private_server):
+    subprocess.run([sys.executable, "-c", ON_REDIS, private_server.url()], check=True)

@@ -20,25 +20,25 @@ def change_script_calls(
     module: Any = redis_store,
 ) -> None:
     """Have the ``RedisStore`` of this module, perhaps of another release, send other scripts."""
-    client = getattr(getattr(module, "server", module), "ScriptClient", None)
-    owner, name = (client, "script_call") if client else (module.RedisStore, "_call")
-    make = getattr(owner, name)
-    set_attribute(owner, name, lambda *args, **kwargs: change(make(*args, **kwargs)))
+    client = module.server.ScriptClient
+    make = client.script_call
+    set_attribute(client, "script_call", lambda *args, **kwargs: change(make(*args, **kwargs)))
 
 
 def have_the_line_live_long(
     set_attribute: Callable[[Any, str, Any], None] = setattr, module: Any = redis_store
 ) -> None:
-    """In the lock stores of this process that are in Redis; ``monkeypatch.setattr`` ends it.
+    """In the lock stores of this process; ``monkeypatch.setattr`` ends it.
 
     ``module`` has their class; that of another release is another one.
     """
     change_script_calls(
         lambda call: call._replace(script=_for_long(call.script)), set_attribute, module
     )
-    set_attribute(module, "PLACE_LIVES", LONG)
-    set_attribute(getattr(module, "line", module), "PLACE_LIVES", LONG)
-    set_attribute(module, "DUE_FOR", LONG)
+    lease = getattr(module, "lease", module)  # 0.6 has no such module
+    set_attribute(lease, "PLACE_LIVES", LONG)
+    set_attribute(lease, "DUE_FOR", LONG)
+    set_attribute(module.line, "PLACE_LIVES", LONG)
 
 
 @cache

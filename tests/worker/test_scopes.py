@@ -15,7 +15,7 @@ from kombu.exceptions import OperationalError
 from celery_singleton_lock import DuplicateTaskError, LockHeldError
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant
-from celery_singleton_lock.locking.stores.redis import RENEW
+from celery_singleton_lock.locking.stores.redis.lease import RENEW
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.publishing import revoked
 from celery_singleton_lock.publishing.reservations import reserved_key

@@ -22,17 +22,15 @@ class Process:
 
     def report(self):
         """Report to the store which runs wait here, unless it repeats the last doze."""
-        store, parked = self.line.store, [Parked(KEY, self.name, self.worker, 7, self.runs)]
+        store, parked = self.line.store, Parked(KEY, self.name, self.worker, 7, self.runs)
         doze = self.dozes.of(KEY)
         if doze and (further := store.doze_on(self.name, {KEY: doze})):
             self.dozes.repeat(KEY, self.line.clock(), further[KEY])
             self.repeats += 1
             return
         self.reports += 1
-        if self.dozes.ask(KEY):
-            self.dozes.begin(KEY, store.park_and_doze(parked).get(KEY, Doze()))
-        else:
-            store.park(parked)
+        answers = store.park([parked._replace(may_doze=self.dozes.ask(KEY))])
+        self.dozes.begin(KEY, answers.get(KEY, Doze()))
 
     def listen(self):
         """Follow the store's words. A run that is handed the lock takes it."""

@@ -81,7 +81,7 @@ def in_ticks(monkeypatch: Any) -> None:
     """Have what is not to be configured last whole ticks, or no time at all."""
     for module in (contender, run_module):
         monkeypatch.setattr(module, "requeue_delay", lambda requeues: REQUEUE_DELAY * TICK)
-    monkeypatch.setattr(redis_store, "DUE_FOR", TICK)
+    monkeypatch.setattr(redis_store.lease, "DUE_FOR", TICK)
     monkeypatch.setattr(reservations, "RELEASE_TIMEOUT", 0.0)
     monkeypatch.setattr(contender, "MAX_BLOCKING_WAIT", 0.0)
 

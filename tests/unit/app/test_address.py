@@ -214,7 +214,7 @@ def test_a_sentinel_url_without_master_name_is_an_error_that_names_the_option(se
     ],
 )
 def test_the_settings_decide_how_many_replicas_confirm_a_lock(settings, confirmed_by):
-    assert find_store(an_app(**settings)).new_store()._endpoint.confirmed_by == confirmed_by
+    assert find_store(an_app(**settings)).new_store().endpoint.confirmed_by == confirmed_by
 
 
 @pytest.mark.parametrize("value", [-1, True, "one", 1.5])

@@ -144,7 +144,7 @@ def _reporter(store):
 
 
 def reporting(store, fail):
-    store.park_and_doze, reporter = fail, _reporter(store)
+    store.park, reporter = fail, _reporter(store)
     return lambda: reporter.report(KEY)
 
 
@@ -159,12 +159,12 @@ def stepping_aside(store, fail):
 
 
 def dozing(store, fail):
-    store.doze_on, store.park_and_doze = fail, lambda _: {KEY: Doze(8.0)}
+    store.doze_on, store.park = fail, lambda _: {KEY: Doze(8.0)}
     return _renewing_a_doze(store)
 
 
 def dozing_and_reporting(store, fail):
-    store.doze_on = store.park_and_doze = fail
+    store.doze_on = store.park = fail
     return _renewing_a_doze(store)
 
 

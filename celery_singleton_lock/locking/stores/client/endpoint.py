@@ -53,6 +53,7 @@ class Endpoint:
     again is safe and still in time.
 
     Attributes:
+        address: The address.
         route: The connections.
         is_cluster: Whether the address names a Redis Cluster.
         can_fail_over: Whether a replica may take over, in a cluster or by Sentinel.
@@ -79,12 +80,14 @@ class Endpoint:
         confirmed_by = address.confirmed_by
         self.confirmed_by = int(self.can_fail_over) if confirmed_by is None else confirmed_by
         self.sentinels: PrimaryBySentinel | None = None
+        self.address = address
         self.route = self._route(address, partial(connection_class, **kwargs))
-        self.address_advice = partial(address_advice, connection_kwargs=kwargs, is_tls=is_tls)
-        self._address = _shown(address, connection_class, kwargs)
+        advice = partial(address_advice, connection_kwargs=kwargs, is_tls=is_tls)
+        self.address_advice: Callable[[str], str] = advice
+        self._shown = _shown(address, connection_class, kwargs)
 
     def __str__(self) -> str:
-        return self._address
+        return self._shown
 
     def _route(self, address: RedisAddress, new_connection: Callable[..., Any]) -> Route:
         """Make the connection pool for a cluster, a primary behind Sentinel, or a single server."""

@@ -1,0 +1,372 @@
+"""Holding a lock in Redis: acquire, renew and release it, or reserve it for a queued run."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+from ....errors import Holder, StoreError
+from ...keys import sibling_key, wake_key
+from ..base import (
+    DUE_FOR,
+    NEWEST_LIVES,
+    ON_DECK_FOR,
+    PLACE_LIVES,
+    Acquisition,
+    Claim,
+    Claimant,
+    LockRequest,
+    Mark,
+    Place,
+    Reservation,
+    Window,
+)
+from ..calls import QueuedCall, Success
+from ..client.resp import Value
+from ..client.script_client import is_wrong_type
+from ..scripts import load_script
+from ..terms import seats_in
+from .replies import parse_acquisition, parse_refusal, parse_reservation
+from .server import RedisServer, to_ms, to_ms_or_0
+
+ACQUIRE = load_script("acquire")
+CANCEL = load_script("cancel")
+FIND_SUCCESS = load_script("find_success")
+HOLD = load_script("hold")
+RECORD_SUCCESS = load_script("record_success")
+RELEASE = load_script("release")
+RENEW = load_script("renew")
+RENEW_SEAT = load_script("renew_seat")
+RESERVE = load_script("reserve")
+RESTORE = load_script("restore")
+
+
+class RedisLease(RedisServer):
+    """The methods for runs that hold a lock, or are to hold it."""
+
+    def acquire(self, request: LockRequest) -> Acquisition:
+        """Take the lock if it is free and no earlier run in line is to have it.
+
+        An owner that has the lock already gets the same fencing token again, and the full ttl. If
+        it asks from another process, its run was started again, so it gets a new fencing token. A
+        lock that is kept after its release is free only for the task id that it is kept for. A run
+        that is refused waits in line if it asks for a place.
+        """
+        call = self._client.script_call(ACQUIRE, request.key, _acquire_values(request))
+        if request.place and request.place.is_on_deck:
+            # The run is next in line. Pipeline a BLPOP before the script: the holder's release ends
+            # that, and Redis then runs the script without a further round trip.
+            wait = "BLPOP", wake_key(request.key, request.owner_token), str(ON_DECK_FOR)
+            call = call._replace(preceded_by=(wait,))
+        answer, _ = self._client.ask(self._connections.run, call)
+        return parse_acquisition(answer, request)
+
+    def renew_many(self, claims: Sequence[Claim]) -> list[bool]:
+        """Reset the remaining life of each lock to its ttl, in one pipelined round trip.
+
+        Returns:
+            One answer per claim, in order: False if the lock has expired or another run holds it.
+            A lock is never re-created: a lost lease stays lost.
+        """
+        if not claims:
+            return []
+        calls = []
+        for key, owner_token, ttl in claims:
+            script = RENEW_SEAT if seats_in(owner_token) else RENEW
+            values: dict[str, Value] = {"own_token": owner_token, "ttl_ms": to_ms(ttl)}
+            calls.append(self._client.script_call(script, key, values))
+
+        def renew_all() -> list[bool]:
+            return [_is_renewed(answer) for answer in self._connections.run_many(calls)]
+
+        return self._client.ask(renew_all)
+
+    def renew(self, key: str, owner_token: str, ttl: float) -> bool:
+        """Reset a lock's remaining life to ``ttl``. False if it is not this owner's any more."""
+        return self.renew_many([Claim(key, owner_token, ttl)])[0]
+
+    def release(
+        self,
+        key: str,
+        owner_token: str,
+        at_least_for: float = 0.0,
+        may_wait: bool = False,
+        mark: Mark | None = None,
+    ) -> bool:
+        """Release the lock if the caller still owns it, and leave the line.
+
+        The lock then goes to the next run in line, or is free. There are two exceptions, in which
+        the lock is kept, and only a run of the same task id can take it:
+
+        - It is promised to a retry: see :meth:`hold`.
+        - Less than ``at_least_for`` seconds have passed since the first attempt took it.
+
+        Args:
+            key: The lock key.
+            owner_token: The secret of the execution that has the lock.
+            at_least_for: Minimum time in seconds to keep the lock.
+            may_wait: Whether the caller may be waiting in line. False saves the store some work.
+            mark: The run has succeeded, so leave this mark.
+
+        Returns:
+            False if the lock was not the caller's any more. It was not changed then.
+        """
+        values: dict[str, Value] = {"own_token": owner_token}
+        if at_least_for:
+            values["at_least_ms"] = to_ms(at_least_for)
+        if may_wait:
+            values["may_wait"] = "1"
+        return self._release(key, values, mark)
+
+    def record_and_release(
+        self, success: Success, key: str, owner_token: str, mark: Mark | None
+    ) -> bool:
+        """As ``release``, but no duplicate can get the lock before the success is recorded.
+
+        It is recorded even if the lock has been lost.
+        """
+        values = {"own_token": owner_token, **_success_values(success.window, success.run)}
+        if success.retry_key:
+            values["retry_record"] = success.retry_key
+        return self._release(key, values, mark)
+
+    def _release(self, key: str, values: dict[str, Value], mark: Mark | None) -> bool:
+        if mark:
+            values["mark"] = mark.key
+            values["mark_ms"] = to_ms(mark.seconds)
+            if mark.is_needed:  # write it even if no copy of the message has asked for the lock
+                values["is_marked"] = "1"
+        call = self._client.script_call(RELEASE, key, values)
+        answer, was_sent_twice = self._client.ask(self._connections.run, call)
+        # The answer is 1 or 0, unless Redis has refused to write the success record (a list) or the
+        # mark (a text). The lock is released all the same, so those refusals are only logged.
+        if isinstance(answer, list):
+            answer, refusal = answer
+            reason = f"The lock store {self} refused to record a success: {refusal.rstrip('.')}"
+            self._refused_records.log(StoreError(reason, is_refused=True))
+        if mark and isinstance(answer, str):
+            reason = f"The lock store {self} refused to SET {mark.key}: {answer.rstrip('.')}"
+            self._refused_marks.log(StoreError(reason, is_refused=True))
+        # If the call was sent twice, the first one may have released the lock, but its answer was
+        # lost. Then the second one finds the lock gone.
+        return bool(answer or was_sent_twice)
+
+    def hold(self, key: str, owner_token: str, seconds: float) -> bool:
+        """Promise the lock to the run's next attempt: keep it for ``seconds`` after its release.
+
+        0.0 cancels the promise. It also ends when the next attempt takes the lock.
+
+        Returns:
+            False if the lock was not the caller's any more. Nothing was changed then.
+        """
+        hold_ms = to_ms_or_0(seconds)
+        return bool(self._client.run(HOLD, key, own_token=owner_token, hold_ms=hold_ms))
+
+    def reserve(
+        self, key: str, claimant: Claimant, seconds: float, queued: QueuedCall | None = None
+    ) -> Reservation:
+        """Reserve a free lock for a run that is about to be published, for ``seconds``.
+
+        Only a run of that task id can take the lock. Asking again renews the full time. A run that
+        waits in line and could have the lock comes first.
+
+        ``queued`` is for a call that has a key of its own, in case this one is taken.
+        """
+        task_id, worker, pid, call = claimant
+        values: dict[str, Value] = {
+            "own_task_id": task_id,
+            "own_worker": worker,
+            "own_pid": f"{pid:d}",
+            "own_call": call,
+            "keep_ms": to_ms(seconds),
+        }
+        keys = ["", ""]  # the reply names a key by its index here; empty if there is only one
+        if queued and queued.own_key:
+            keys = [key, queued.own_key]
+            values["own_key"] = queued.own_key
+            if queued.yields_to_any:  # even a call with other arguments makes it a duplicate
+                values["yields_to_any"] = "1"
+            if queued.leaves_lock_free:  # reserve only its own key
+                values["leaves_free"] = "1"
+            if queued.unfit_holder:  # the task id under the lock key, which the script ignores
+                values["unfit_holder"] = queued.unfit_holder
+            if queued.unfit_twin:  # likewise for the equal call under its own key
+                values["unfit_twin"] = queued.unfit_twin
+            if queued.window:
+                keys.append(queued.window.key)
+                values |= _window_values(queued.window)
+        return parse_reservation(self._client.run(RESERVE, key, **values), keys)
+
+    def record(self, success: Success) -> None:
+        """Record a success, without a release."""
+        is_known_only_from_result = not success.run.fencing_token
+        if is_known_only_from_result and self.find_success(success.window):
+            return  # it may be a repeat that was given the result of that success
+        self.record_success(success.window, success.run)
+        if success.retry_key:
+            self.record_success(success.window._replace(key=success.retry_key), success.run)
+
+    def record_success(self, window: Window, run: Holder) -> None:
+        """Record that a call has succeeded, so that ``acquire`` refuses its duplicates.
+
+        A run without a fencing token is known only from its stored result. It is left out if the
+        record has its task id already.
+        """
+        self._client.run(RECORD_SUCCESS, window.key, **_success_values(window, run))
+
+    def find_success(self, window: Window) -> Holder | None:
+        """The run whose success makes a call a duplicate, if there is one."""
+        answer = self._client.run(FIND_SUCCESS, window.key, **_window_values(window))
+        return parse_refusal(answer).holder if answer else None
+
+    def cancel(
+        self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
+    ) -> bool:
+        """Free a lock that is kept for a run that will not come, or promised to it as the next.
+
+        If the run has had the lock before, its minimum hold ``at_least_for`` still applies; see
+        :meth:`release`. The run also leaves ``place``, if that belongs to its task id.
+
+        Returns:
+            False if the lock is neither kept for that task id nor promised to it, or if a run of it
+            holds the lock. The lock was not changed then.
+        """
+        answer = self._client.run(
+            CANCEL,
+            key,
+            own_task_id=task_id,
+            at_least_ms=to_ms_or_0(at_least_for),
+            place_number=place.number if place else "",  # "": no place in line to leave
+        )
+        return bool(answer)
+
+    def restore(
+        self, key: str, owner_token: str, ttl: float, holder: Holder, epoch: str, server: str = ""
+    ) -> str | None:
+        """Re-create a lock that the store has lost although its run is still running.
+
+        The store does so only if both are true:
+
+        - It has lost data since the lock was taken, or another server has taken over, or the same
+          server has restarted.
+        - The lock is free, or its key has the data from before the lock was taken.
+
+        A lock that expired or was released stays free. The caller has to know that its run has not
+        ended, and that no other run could have had the lock meanwhile.
+
+        Args:
+            key: The lock key.
+            owner_token: The secret of the execution that had the lock.
+            ttl: Seconds that the lock shall live from now on.
+            holder: As ``acquire`` returned it. The lock keeps its fencing token, and later ones are
+                higher.
+            epoch: As ``acquire``, or the last ``restore``, returned it.
+            server: What :meth:`server_of` returned when the lock was last confirmed.
+
+        Returns:
+            The store's epoch now; ``None`` if the lock was not restored.
+        """
+        server_now = self.server_of(key)
+        has_moved = server and server_now and server != server_now
+        try:
+            return self._client.run(  # type: ignore[no-any-return]
+                RESTORE,
+                key,
+                own_token=owner_token,
+                ttl_ms=to_ms(ttl),
+                own_epoch=epoch,
+                own_task_id=holder.task_id,
+                own_worker=holder.worker,
+                own_pid=holder.pid,
+                own_since_us=round(holder.since * 1_000_000),
+                own_fencing_token=holder.fencing_token,
+                has_moved=1 if has_moved else 0,
+            )
+        except StoreError as error:
+            if is_wrong_type(error.__cause__):
+                return None
+            raise
+
+
+def _acquire_values(request: LockRequest) -> dict[str, Value]:
+    """The values of acquire.lua for a request, by name."""
+    key, owner_token, ttl, claimant, place, reserved, generation, mark, message, period, window = (
+        request
+    )
+    task_id, worker, pid, call = claimant
+    values: dict[str, Value] = {
+        "own_token": owner_token,
+        "ttl_ms": to_ms(ttl),
+        "own_task_id": task_id,
+        "own_worker": worker,
+        "own_pid": f"{pid:d}",
+        "own_call": call,
+    }
+    if mark:
+        values["mark"] = mark.key
+    if place:
+        number, served, due_in, _ = place
+        values["asked_place"] = str(number)
+        values["asked_served"] = str(served)
+        values["due_in_ms"] = to_ms_or_0(due_in or 0.0)
+        values["place_ms"] = to_ms_or_0(_place_ttl(due_in))
+    if message:
+        values["own_message"] = message
+    if period:
+        values["period_ms"] = to_ms(period)
+    if window:
+        values.update(_window_values(window))
+    if reserved:
+        values["reserved"] = reserved.key
+        values["keep_ms"] = to_ms(reserved.seconds)
+    if generation:
+        values["rerun_task"] = generation.task_name
+        values["asked_generation"] = str(generation.number)
+        values["newest"] = sibling_key(key, "newest")
+        values["newest_ms"] = to_ms(NEWEST_LIVES)
+        if generation.may_expire:
+            values["may_expire"] = "1"
+    return values
+
+
+def _place_ttl(due_in: float | None) -> float:
+    """Seconds for which the store keeps the place in line of a run with this ``Place.due_in``."""
+    if due_in is None:  # it waits awake, and sends heartbeats
+        return PLACE_LIVES
+    if due_in == 0:  # it only gets a number, and the main process will report its place
+        return 0.0
+    return due_in + DUE_FOR  # it waits in its queue
+
+
+def _window_values(window: Window) -> dict[str, Value]:
+    return {
+        "record": window.key,
+        "own_due_us": window.due_us,
+        "window_us": window.length_us,
+        "covers_older": "1" if window.covers_older else "",
+    }
+
+
+def _success_values(window: Window, run: Holder) -> dict[str, Value]:
+    fields = {  # all as text, because Lua would round long numbers
+        "task_id": run.task_id,
+        "worker": run.worker,
+        "pid": str(run.pid),
+        "since_us": str(round(run.since * 1_000_000)),
+        "fencing_token": str(run.fencing_token),
+        "due_us": str(window.due_us),
+    }
+    return {
+        "record": window.key,
+        "success": json.dumps(fields, ensure_ascii=False),
+        "record_ms": to_ms(window.recorded_for),
+    }
+
+
+def _is_renewed(answer: Any) -> bool:
+    if is_wrong_type(answer):
+        return False  # this lease is lost, but the others of the same trip are renewed
+    if isinstance(answer, Exception):
+        raise answer
+    return bool(answer)
