@@ -25,7 +25,8 @@ from ..app.overdue import warn_if_overdue
 from ..callers.outcomes import fail_downstream, prepare_answer, prepare_skip
 from ..callers.results import Answered, DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
-from ..locking.stores.base import DUE_FOR, Acquisition, Place, limit_in
+from ..locking.stores.base import DUE_FOR, Acquisition, Place
+from ..locking.stores.terms import terms_in
 from ..messages.headers import RESERVED, Waiting
 from ..options.lock_options import longest_wait
 from ..options.policies import (
@@ -253,7 +254,7 @@ class ConflictHandler:
             return answer, True
         # A holder may have left in the meantime. Then its seat is free, or was handed to us.
         seats_of_others = [seat for seat in seats if seat.holder.task_id != run.id]
-        limit = limit_in(run.own_lease.request.owner_token)  # the token includes the run's limit
+        limit = terms_in(run.own_lease.request.owner_token).limit
         if len(seats_of_others) < limit:
             answer = acquire(run, answer.place)
         return answer, False

@@ -23,7 +23,7 @@ from celery_singleton_lock.cli import lookup, parsing
 from celery_singleton_lock.features.workflow.header import parse_workflow, read_step_header
 from celery_singleton_lock.locking import keys
 from celery_singleton_lock.locking.stores import store_from_url
-from celery_singleton_lock.locking.stores.base import LockStatus, limit_in
+from celery_singleton_lock.locking.stores.base import LockStatus
 from celery_singleton_lock.locking.stores.terms import terms_in
 from celery_singleton_lock.messages import headers, routing
 from celery_singleton_lock.options.limits import parse_limit, parse_rates
@@ -106,7 +106,7 @@ OF_VALUES = {
 }
 #: The same for parsers that only get text.
 OF_TEXTS = {
-    "owner token": (lambda text: (terms_in(text), limit_in(text)), TOKENS),
+    "owner token": (terms_in, TOKENS),
     "URL": (partial(store_from_url, origin="It"), URLS),
     "key": (lambda text: keys.lock_told_by(f"{{1}}:1:{text}", ""), PASTED),
     "topic": (topics_overlap, ["#.", "*.", "a.", "."]),

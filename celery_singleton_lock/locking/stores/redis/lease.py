@@ -26,7 +26,7 @@ from ..calls import QueuedCall, Success
 from ..client.resp import Value
 from ..client.script_client import is_wrong_type
 from ..scripts import load_script
-from ..terms import seats_in
+from ..terms import terms_in
 from .replies import parse_acquisition, parse_refusal, parse_reservation
 from .server import RedisServer, to_ms, to_ms_or_0
 
@@ -73,7 +73,7 @@ class RedisLease(RedisServer):
             return []
         calls = []
         for key, owner_token, ttl in claims:
-            script = RENEW_SEAT if seats_in(owner_token) else RENEW
+            script = RENEW_SEAT if terms_in(owner_token).seats else RENEW
             values: dict[str, Value] = {"own_token": owner_token, "ttl_ms": to_ms(ttl)}
             calls.append(self._client.script_call(script, key, values))
 
