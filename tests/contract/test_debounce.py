@@ -6,7 +6,7 @@ import pytest
 
 from celery_singleton_lock.features.debounce import newer_delayed, note_delayed
 from celery_singleton_lock.locking.stores.base import Claimant, DelayedCall
-from support.store_suite.limits import KEY
+from support.contract.room import KEY
 
 pytestmark = pytest.mark.quick
 

@@ -19,11 +19,11 @@ from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import ROUSED, Parked, ParkedRun
 from celery_singleton_lock.locking.stores.client import connections
 from celery_singleton_lock.worker.waiting import reporter
+from support.contract.room import KEY, Room
 from support.fake_clock import FakeClock
 from support.patience import change_script_calls
 from support.started.fault_proxy import FaultProxy
 from support.started.wiretap import wiretap
-from support.store_suite.limits import KEY, Room
 from support.waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.usefixtures("long_lines")

@@ -1,6 +1,6 @@
 """Locks where a Redis is several servers: behind Sentinel, and in a cluster.
 
-What every store promises is in the other files, which play on these too. Here: what becomes of
+The tests that use the fixture ``store`` run on these too. This file shows what becomes of
 locks when a server dies, hangs, is cut off, or gives a slot away.
 
 ======================================  ===============================  =======================

@@ -6,7 +6,7 @@ from itertools import count
 
 from celery_singleton_lock.locking.stores.base import ROUSED, Doze, Parked, ParkedRun, announced_in
 from celery_singleton_lock.worker.waiting.dozes import Dozes
-from support.store_suite.limits import KEY, Room
+from support.contract.room import KEY, Room
 
 #: Seconds between two looks of a process: about HEARTBEAT_INTERVAL, and exact as a float.
 BEAT = 0.625

@@ -1,4 +1,4 @@
-"""What a store reports about its locks, and what people may do to them."""
+"""What the store reports about its locks, and how operators release and pause them."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from celery_singleton_lock.locking.stores.base import (
     ParkedRun,
     Place,
 )
+
+pytestmark = pytest.mark.quick
 
 PREFIX = "singleton:shop[1]:"
 KEY, OTHER, THIRD = (named_lock_key(PREFIX, "report:*", digit * 40) for digit in "7ab")
@@ -153,7 +155,7 @@ def test_a_long_line_is_told_whole(store):
     assert [waiter.task_id for waiter in line] == [str(n) for n in range(350)]
 
 
-# --- what people may do ---
+# --- what operators may do ---
 
 
 def test_a_lock_that_is_released_by_force_goes_to_the_next_in_line(store):

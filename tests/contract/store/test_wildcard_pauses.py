@@ -6,75 +6,77 @@ import pytest
 
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Parked, ParkedRun
 
-_ALL = "singleton:{7}:1:report:*"
-_ONE = f"singleton:{{7}}:1:report:{'a' * 40}"
+pytestmark = pytest.mark.quick
+
+ALL = "singleton:{7}:1:report:*"
+ONE = f"singleton:{{7}}:1:report:{'a' * 40}"
 
 
-def _ask(store, owner="first", key=_ONE):
+def ask(store, owner="first", key=ONE):
     return store.acquire(LockRequest(key, owner, 600.0, Claimant(owner, "celery@here", 7)))
 
 
 @pytest.fixture
 def pause_all(store):
-    return lambda seconds=600.0: store.pause(_ALL, "ann", 7, seconds)
+    return lambda seconds=600.0: store.pause(ALL, "ann", 7, seconds)
 
 
 @pytest.mark.parametrize("owner", ["first", "3.with-a-limit"])
 def test_a_wildcard_pauses_a_new_lock_until_it_is_resumed(store, pause_all, owner):
     pause_all()
 
-    answer = _ask(store, owner)
+    answer = ask(store, owner)
 
     assert (answer.is_acquired, answer.is_paused, answer.holder.worker) == (False, True, "ann")
-    assert [store.resume(key) for key in (_ONE, _ALL, _ALL)] == [False, True, False]
-    assert _ask(store, owner).is_acquired
+    assert [store.resume(key) for key in (ONE, ALL, ALL)] == [False, True, False]
+    assert ask(store, owner).is_acquired
 
 
 @pytest.mark.parametrize("name", ["reports", "report:daily", "daily:report"])
 def test_a_wildcard_pauses_no_other_name(store, pause_all, name):
     pause_all()
 
-    assert _ask(store, key=_ONE.replace("report", name)).is_acquired
+    assert ask(store, key=ONE.replace("report", name)).is_acquired
 
 
 def test_under_a_wildcard_a_holder_goes_on_and_hands_nothing_over(store, pause_all):
-    parked = [Parked(_ONE, "one", "celery@here", 7, [ParkedRun(1, "second", "second")])]
-    _ask(store)
+    parked = [Parked(ONE, "one", "celery@here", 7, [ParkedRun(1, "second", "second")])]
+    ask(store)
     pause_all()
 
     paused = store.park(parked)
 
-    assert paused[_ONE].is_paused
-    assert store.renew(_ONE, "first", 600.0)
-    assert store.release(_ONE, "first")
-    assert store.status(_ONE).holder is None
-    store.resume(_ALL)
+    assert paused[ONE].is_paused
+    assert store.renew(ONE, "first", 600.0)
+    assert store.release(ONE, "first")
+    assert store.status(ONE).holder is None
+    store.resume(ALL)
     store.park(parked)
-    assert store.await_call(store.box_of("one", _ONE), 1.0) == (_ONE, "second")
+    assert store.await_call(store.box_of("one", ONE), 1.0) == (ONE, "second")
 
 
 def test_under_a_wildcard_a_lock_is_reserved_but_not_taken(store, pause_all):
     pause_all()
 
-    assert store.reserve(_ONE, Claimant("first", "here", 7), 600.0).is_reserved
-    assert _ask(store).is_paused
+    assert store.reserve(ONE, Claimant("first", "here", 7), 600.0).is_reserved
+    assert ask(store).is_paused
 
 
 @pytest.mark.parametrize(("seconds", "shown"), [(300.0, "ann"), (900.0, "bob")])
 def test_of_a_wildcard_and_a_single_pause_the_longer_is_shown(store, pause_all, seconds, shown):
     pause_all()
-    store.pause(_ONE, "bob", 7, seconds)
+    store.pause(ONE, "bob", 7, seconds)
 
-    assert store.status(_ONE).pause.worker == shown
-    store.resume(_ALL)
-    assert store.status(_ONE).pause.worker == "bob"
+    assert store.status(ONE).pause.worker == shown
+    store.resume(ALL)
+    assert store.status(ONE).pause.worker == "bob"
 
 
 def test_a_wildcard_is_found_while_there_is_no_lock(store, pause_all):
     pause_all()
 
     assert [(status.key, status.pause.worker) for status in store.statuses("singleton:")] == [
-        (_ALL, "ann")
+        (ALL, "ann")
     ]
 
 
@@ -83,4 +85,4 @@ def test_a_shorter_wildcard_replaces_a_longer_one_and_ends(store, pause_all, let
     pause_all(0.05)
     let_time_pass(0.1)
 
-    assert _ask(store).is_acquired
+    assert ask(store).is_acquired

@@ -14,6 +14,8 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
 )
 
+pytestmark = pytest.mark.quick
+
 KEY = "singleton:{7}:1:report:42"
 LONG = 60.0
 TTL = 0.6

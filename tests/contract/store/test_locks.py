@@ -1,8 +1,12 @@
-"""A store takes, renews, keeps, restores and releases locks."""
+"""The store takes, renews, keeps, restores and releases locks."""
 
 from __future__ import annotations
 
+import pytest
+
 from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest, Place
+
+pytestmark = pytest.mark.quick
 
 KEY = "singleton:{7}:1:report:42"
 FIRST = Claimant("first", "celery@here", 11)

@@ -1,10 +1,12 @@
-"""A store reserves locks for runs that have not started yet."""
+"""The store reserves locks for runs that have not started yet."""
 
 from __future__ import annotations
 
 import pytest
 
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place, Reserved
+
+pytestmark = pytest.mark.quick
 
 KEY = "singleton:{7}:1:report:42"
 QUEUED = "singleton:{7}:queued:1:report:42"

@@ -1,4 +1,4 @@
-"""The line of a lock, which every store has: first come, first served."""
+"""The line of a lock: first come, first served."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from celery_singleton_lock.locking.stores.base import (
     LockRequest,
     Place,
 )
+
+pytestmark = pytest.mark.quick
 
 KEY = "singleton:{7}:1:report:42"
 LONG = 60.0
@@ -108,6 +110,17 @@ def test_the_release_itself_hands_the_lock_over(runs, store):
     assert store.holder(KEY) is None
 
 
+def test_a_handed_over_lock_counts_as_held_from_when_it_is_taken(runs, store, let_time_pass):
+    runs.new_one_has("a")
+    runs.asks("b")
+    runs.releases("a")
+    handed_over = store.holder(KEY).since
+    let_time_pass(0.3)
+
+    assert runs.new_one_has("b")
+    assert store.holder(KEY).since > handed_over + 0.299
+
+
 def test_who_stands_in_line_and_asks_without_its_place_is_not_refused_for_its_own_sake(
     runs, store, let_time_pass
 ):
@@ -118,6 +131,7 @@ def test_who_stands_in_line_and_asks_without_its_place_is_not_refused_for_its_ow
     assert store.acquire(LockRequest(KEY, "b", LONG, Claimant("b", "celery@b", 1))).is_acquired
 
 
+@pytest.mark.nightly(part="order")
 def test_a_waiting_run_is_woken_by_the_release(runs, store):
     runs.asks("a")
     runs.asks("b")
@@ -142,6 +156,7 @@ def test_a_waiting_run_is_not_woken_by_the_turn_of_another(runs, store):
     assert time.monotonic() - before >= 0.2
 
 
+@pytest.mark.nightly(part="order")
 def test_who_has_no_time_left_to_wait_does_not(store):
     before = time.monotonic()
     for _ in range(10):  # one answer may be slow

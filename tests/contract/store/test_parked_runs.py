@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from itertools import count
 
 import pytest
@@ -16,6 +17,8 @@ from celery_singleton_lock.locking.stores.base import (
     ParkedRun,
     Place,
 )
+
+pytestmark = pytest.mark.quick
 
 KEY = "singleton:{7}:1:report:42"
 LONG = 60.0
@@ -210,3 +213,10 @@ def test_who_is_held_back_hears_of_a_pause(store):
     store.resume(KEY)
 
     assert (told, store.park(parked)) == ({KEY: Doze(is_paused=True)}, {})
+
+
+def test_a_process_without_a_wake_up_waits_for_one_instead_of_spinning(store):
+    before = time.monotonic()
+
+    assert store.await_call(store.box_of("here", KEY), 0.2) is None
+    assert time.monotonic() - before >= 0.1  # Redis counts in steps of 0.1 s

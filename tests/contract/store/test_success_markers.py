@@ -6,6 +6,8 @@ import pytest
 
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Mark, Place
 
+pytestmark = pytest.mark.quick
+
 KEY = "singleton:{7}:1:report:42"
 LONG = 60.0
 NEEDED = Mark("singleton:{7}:done:1", LONG, is_needed=True)

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import pytest
 
-from .limits import KEY, Room
+from support.contract.room import KEY, Room
+
+pytestmark = pytest.mark.quick
 
 
 @pytest.fixture(params=["", "9."], ids=["alone", "seats"])
