@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_singleton_lock.errors import Holder
-from celery_singleton_lock.locking.keys import named_lock_key, queued_key
+from celery_singleton_lock.locking.keys import named_lock_key, queued_key, wildcard_of
 from celery_singleton_lock.locking.stores.base import (
     HANDED_OVER_FOR,
     Claimant,
@@ -21,6 +21,9 @@ PREFIX = "singleton:shop[1]:"
 KEY, OTHER, THIRD = (named_lock_key(PREFIX, "report:*", digit * 40) for digit in "7ab")
 ELSEWHERE = named_lock_key("singleton:shop1:", "report", "7" * 40)
 LONG = 60.0
+alone_and_by_wildcard = pytest.mark.parametrize(
+    "paused", [KEY, wildcard_of(KEY)], ids=["alone", "wildcard"]
+)
 
 
 def request(task_id, key=KEY, place=None):
@@ -108,16 +111,7 @@ def test_many_locks_are_told_of_once_each(store):
     assert set(found) == {(key, 1) for key in keys}
 
 
-def test_all_who_wait_count_wherever_they_do(store):
-    take(store, "a")
-    take(store, "awake", place=Place())
-    take(store, "queued", place=Place(due_in=LONG))
-    park(store, ["p", "q"], in_all=40)
-
-    assert store.status(KEY).waiting == told(store)[KEY].waiting == 42
-
-
-def test_the_line_tells_who_waits_first_come_first(store):
+def test_all_who_wait_are_counted_and_listed_in_the_order_of_the_line(store):
     take(store, "a")
     take(store, "awake", place=Place())
     take(store, "queued", place=Place(due_in=LONG))
@@ -125,6 +119,7 @@ def test_the_line_tells_who_waits_first_come_first(store):
 
     line, nobody = store.lines([KEY, OTHER])
 
+    assert store.status(KEY).waiting == told(store)[KEY].waiting == 42
     assert nobody == []
     assert [(waiter.task_id, waiter.worker, waiter.state, waiter.behind) for waiter in line] == [
         ("p", "celery@there", "parked", 0),
@@ -223,15 +218,16 @@ def test_the_end_of_a_pause_wakes_the_next_in_line(store):
     assert take(store, "p").is_acquired
 
 
-def test_a_pause_that_is_over_by_itself_keeps_nobody_out(store, let_time_pass):
-    store.pause(KEY, "ann", 7, LONG)
+@alone_and_by_wildcard
+def test_a_pause_that_is_over_by_itself_keeps_nobody_out(store, let_time_pass, paused):
+    store.pause(paused, "ann", 7, LONG)
     assert not take(store, "a").is_acquired
 
-    store.pause(KEY, "ann", 7, 0.1)
+    store.pause(paused, "ann", 7, 0.1)
     let_time_pass(0.2)
 
     assert take(store, "a").is_acquired
-    assert not store.resume(KEY)
+    assert not store.resume(paused)
 
 
 def test_who_has_the_lock_keeps_it_through_a_pause_and_nobody_follows(store):
@@ -250,7 +246,7 @@ def test_who_has_the_lock_keeps_it_through_a_pause_and_nobody_follows(store):
     assert store.status(KEY).holder is None
 
 
-def test_a_run_that_was_handed_the_lock_before_a_pause_gets_it_by_the_end_of_that(store):
+def test_an_heir_that_was_not_told_its_place_gets_the_lock_when_a_pause_ends(store):
     take(store, "a")
     take(store, "b", place=Place())
     store.release(KEY, "by-a")
@@ -263,13 +259,14 @@ def test_a_run_that_was_handed_the_lock_before_a_pause_gets_it_by_the_end_of_tha
     assert take(store, "b").is_acquired
 
 
-def test_a_pause_keeps_out_for_whom_the_lock_is_kept_and_the_lock_stays_kept(store):
-    store.pause(KEY, "ann", 7, LONG)
+@alone_and_by_wildcard
+def test_a_pause_keeps_out_for_whom_the_lock_is_kept_and_the_lock_stays_kept(store, paused):
+    store.pause(paused, "ann", 7, LONG)
     assert store.reserve(KEY, Claimant("a", "publisher", 1), LONG).is_reserved
 
     assert take(store, "a").is_paused
     assert store.reserve(KEY, Claimant("b", "publisher", 1), LONG).holder.task_id == "a"
-    store.resume(KEY)
+    store.resume(paused)
 
     assert take(store, "a").is_acquired
 

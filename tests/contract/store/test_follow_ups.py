@@ -133,16 +133,6 @@ def test_a_lock_is_kept_for_a_follow_up_for_a_bounded_time(store, ask):
     assert FOLLOW_UP_FOR - 0.1 - (time.monotonic() - began) < other.look_in <= FOLLOW_UP_FOR
 
 
-def test_once_its_time_is_over_the_follow_up_takes_a_free_lock(store, ask):
-    ask(1)
-    ask(2)
-    store.release(KEY, "token-1")
-    store.cancel(KEY, "run-2")
-
-    assert store.holder(KEY) is None
-    assert ask(2).is_acquired
-
-
 def test_a_follow_up_that_will_not_come_is_not_waited_for(store, ask):
     ask(1)
     ask(2)
@@ -155,6 +145,7 @@ def test_a_follow_up_that_will_not_come_is_not_waited_for(store, ask):
     assert store.holder(KEY).task_id == "run-3"
     assert store.cancel(KEY, "run-3")
     assert store.holder(KEY) is None
+    assert ask(3, task="shop.other", token="other").is_acquired, "it may come after all"
 
 
 def test_tasks_that_share_a_lock_have_one_follow_up_each_in_their_order(store, ask):

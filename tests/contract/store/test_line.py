@@ -208,20 +208,13 @@ def test_nothing_but_its_heir_takes_a_lock_that_was_handed_over_and_nobody_renew
 def test_who_was_not_told_its_place_finds_it(runs, due_in):
     runs.asks("a")
     place = runs.asks("b", due_in=due_in).place
-    runs.asks("c", due_in=due_in)
+    behind = runs.asks("c", due_in=due_in).place
 
     again = runs.asks("c", due_in=due_in, place=Place()).place
     found = runs.asks("b", due_in=due_in, place=Place()).place
 
-    assert found == place
-    assert again.number > found.number
-
-
-def test_who_has_no_place_that_it_was_not_told_gets_a_new_one(runs):
-    runs.asks("a")
-    before = runs.asks("b").place
-
-    assert runs.asks("c", place=Place()).place.number > before.number
+    assert (found, again) == (place, behind)
+    assert behind.number > place.number
 
 
 def test_an_heir_that_was_not_told_its_place_leaves_none_behind(runs):
@@ -243,16 +236,6 @@ def test_a_lock_that_expired_is_not_handed_to_its_asker_but_given(runs, let_time
 
     assert runs.has("b", place=Place())
     runs.releases("b")
-    assert runs.holder() is None
-
-
-def test_who_leaves_without_having_been_told_its_place_leaves_none_behind(runs, store):
-    runs.asks("a")
-    runs.asks("b")
-
-    store.release(KEY, "b", may_wait=True)
-    runs.releases("a")
-
     assert runs.holder() is None
 
 

@@ -63,20 +63,14 @@ def test_a_delivery_that_starts_again_in_another_process_has_another_fencing_tok
     assert store.holder(KEY) is None
 
 
-def test_a_released_lock_is_free(store):
+def test_a_released_lock_is_free_and_releasing_it_again_changes_nothing(store):
     store.acquire(LockRequest(KEY, "a", LONG, FIRST))
 
     assert store.release(KEY, "a")
 
     assert store.holder(KEY) is None
-    assert store.acquire(LockRequest(KEY, "b", LONG, SECOND)).is_acquired
-
-
-def test_releasing_again_changes_nothing(store):
-    store.acquire(LockRequest(KEY, "a", LONG, FIRST))
-    store.release(KEY, "a")
-
     assert not store.release(KEY, "a")
+    assert store.acquire(LockRequest(KEY, "b", LONG, SECOND)).is_acquired
 
 
 def test_a_stale_owner_neither_frees_nor_renews_the_next_ones_lock(store, let_time_pass):
@@ -169,14 +163,6 @@ def test_runs_without_a_task_id_do_not_inherit_from_each_other(store):
     assert not store.acquire(LockRequest(KEY, "b", LONG, nobody)).is_acquired
 
 
-def test_a_lock_ends_with_its_ttl(store, let_time_pass):
-    store.acquire(LockRequest(KEY, "a", TTL, FIRST))
-
-    let_time_pass(TTL * 1.5)
-
-    assert store.holder(KEY) is None
-
-
 def test_a_renewed_lock_lives_on(store):
     store.acquire(LockRequest(KEY, "a", LONG / 2, FIRST))
 
@@ -186,13 +172,14 @@ def test_a_renewed_lock_lives_on(store):
     assert store.holder(KEY).ttl_left > LONG / 2
 
 
-def test_renewal_never_creates_a_lock(store, let_time_pass):
+def test_a_lock_ends_with_its_ttl_and_renewal_never_creates_one(store, let_time_pass):
     assert not store.renew(KEY, "a", LONG)
     assert store.holder(KEY) is None
 
     store.acquire(LockRequest(KEY, "a", TTL, FIRST))
     let_time_pass(TTL * 1.5)
 
+    assert store.holder(KEY) is None
     assert not store.renew(KEY, "a", LONG)
     assert store.holder(KEY) is None
 
@@ -205,7 +192,7 @@ def test_a_lock_that_the_store_has_lost_is_put_back_as_it_was(store, let_time_pa
 
     assert store.holder(KEY) == holder
     assert not store.acquire(LockRequest(KEY, "b", LONG, SECOND)).is_acquired
-    store.renew(KEY, "a", TTL)
+    assert store.renew(KEY, "a", TTL)
     let_time_pass(TTL * 1.5)
     assert (
         store.acquire(LockRequest(KEY, "b", LONG, SECOND)).holder.fencing_token
@@ -213,17 +200,7 @@ def test_a_lock_that_the_store_has_lost_is_put_back_as_it_was(store, let_time_pa
     )
 
 
-def test_a_lock_that_was_put_back_is_renewed_and_released_like_any(store, lose_data):
-    _, holder, epoch, *_ = store.acquire(LockRequest(KEY, "a", LONG, FIRST))
-    lose_data()
-    store.restore(KEY, "a", LONG, holder, epoch)
-
-    assert store.renew(KEY, "a", LONG)
-    assert store.release(KEY, "a")
-    assert store.holder(KEY) is None
-
-
-def test_putting_a_lock_back_again_gives_the_same_answer(store, lose_data):
+def test_a_lock_that_was_put_back_twice_is_renewed_and_released_like_any(store, lose_data):
     _, holder, epoch, *_ = store.acquire(LockRequest(KEY, "a", LONG, FIRST))
     lose_data()
 
@@ -231,6 +208,9 @@ def test_putting_a_lock_back_again_gives_the_same_answer(store, lose_data):
 
     assert store.restore(KEY, "a", LONG, holder, epoch) == answer
     assert store.holder(KEY) == holder
+    assert store.renew(KEY, "a", LONG)
+    assert store.release(KEY, "a")
+    assert store.holder(KEY) is None
 
 
 def test_each_loss_of_data_can_be_mended_and_for_each_lock(store, lose_data):

@@ -30,10 +30,6 @@ def rated(store, request):
     return rated
 
 
-def test_a_release_gives_no_start_back(rated):
-    assert rated("abc", "2/600000") == "ab"
-
-
 def test_a_run_that_asks_twice_starts_once(rated):
     assert rated("abc", "2/600000", times=2) == "ab"
 

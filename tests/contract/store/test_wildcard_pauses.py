@@ -18,7 +18,7 @@ def ask(store, owner="first", key=ONE):
 
 @pytest.fixture
 def pause_all(store):
-    return lambda seconds=600.0: store.pause(ALL, "ann", 7, seconds)
+    return lambda: store.pause(ALL, "ann", 7, 600.0)
 
 
 @pytest.mark.parametrize("owner", ["first", "3.with-a-limit"])
@@ -55,13 +55,6 @@ def test_under_a_wildcard_a_holder_goes_on_and_hands_nothing_over(store, pause_a
     assert store.await_call(store.box_of("one", ONE), 1.0) == (ONE, "second")
 
 
-def test_under_a_wildcard_a_lock_is_reserved_but_not_taken(store, pause_all):
-    pause_all()
-
-    assert store.reserve(ONE, Claimant("first", "here", 7), 600.0).is_reserved
-    assert ask(store).is_paused
-
-
 @pytest.mark.parametrize(("seconds", "shown"), [(300.0, "ann"), (900.0, "bob")])
 def test_of_a_wildcard_and_a_single_pause_the_longer_is_shown(store, pause_all, seconds, shown):
     pause_all()
@@ -78,11 +71,3 @@ def test_a_wildcard_is_found_while_there_is_no_lock(store, pause_all):
     assert [(status.key, status.pause.worker) for status in store.statuses("singleton:")] == [
         (ALL, "ann")
     ]
-
-
-def test_a_shorter_wildcard_replaces_a_longer_one_and_ends(store, pause_all, let_time_pass):
-    pause_all()
-    pause_all(0.05)
-    let_time_pass(0.1)
-
-    assert ask(store).is_acquired
