@@ -8,20 +8,19 @@ import threading
 import time
 from collections import deque
 from contextlib import closing
-from enum import Enum
+from enum import Enum, IntEnum
+from functools import partial
 
 import pytest
 import redis
 from celery.signals import worker_process_init
-from hypothesis import given
-from hypothesis import strategies as st
 
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.renewal import LONGEST_INTERVAL
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
-from celery_singleton_lock.locking.stores.client import connections, free_list
-from celery_singleton_lock.locking.stores.client import resp as wire
+from celery_singleton_lock.locking.stores.client import commands, connections, free_list
+from celery_singleton_lock.locking.stores.memory import MemoryStore
 from support.started.fault_proxy import FaultProxy
 from support.waiting import wait_until
 
@@ -110,8 +109,8 @@ def break_once(monkeypatch, error):
     """The next answer is read, and the connection raises this error in its place."""
 
     def broken(connection, questions):
-        monkeypatch.setattr(connections, "exchange", wire.exchange)
-        wire.exchange(connection, questions)
+        monkeypatch.setattr(connections, "exchange", commands.exchange)
+        commands.exchange(connection, questions)
         raise error
 
     monkeypatch.setattr(connections, "exchange", broken)
@@ -164,7 +163,7 @@ def test_an_idle_connection_is_checked_before_it_is_used(
     wait_until(lambda: not free_list._is_open(idle), "the connection is closed")
     monkeypatch.setattr(free_list, "IDLE_AFTER", looked_at_after)
 
-    answers, is_asked_twice = store._connections._ask([wire.packed(("PING",))])
+    answers, is_asked_twice = store._connections._ask([("PING",)])
 
     assert (answers, is_asked_twice) == (["PONG"], not is_looked_at)
 
@@ -285,47 +284,27 @@ class Colour(str, Enum):
     RED = "red"
 
 
-@pytest.mark.parametrize("word", ["", "a", "ä€😀", "1\r\n2", 7, -1, 2**60, Colour.RED])
-def test_a_command_argument_is_packed_as_redis_py_packs_it(word):
-    packer = redis.Connection()
-
-    assert wire.packed(("SET", "key", word)) == b"".join(packer.pack_command("SET", "key", word))
+class Plan(IntEnum):
+    GOLD = 3
 
 
-@pytest.mark.parametrize("word", [None, True, 1.5, b"bytes", "\ud800"])
-def test_an_argument_that_is_not_valid_text_or_an_integer_is_refused(word):
-    with pytest.raises(ValueError, match=r"neither a string nor a number|surrogates not allowed"):
-        wire.packed(("SET", "key", word))
-
-
-TEXTS = st.lists(st.sampled_from(["a", "ä", " ", "\r\n", "$1", ":1", "*2"])).map("".join)
-
-
-@given(st.integers() | TEXTS | st.lists(TEXTS, max_size=3))
-def test_a_short_reply_is_parsed_whole_or_left_to_redis_py(answer):
-    if isinstance(answer, int):
-        data = b":%d\r\n" % answer
-    else:
-        data = wire.packed(answer) if isinstance(answer, list) else wire.packed([answer])[4:]
-
-    assert wire.short_answer(data) in (answer, None)
-    assert all(wire.short_answer(data[:end]) is None for end in range(len(data)))
-    assert wire.short_answer(data + data) is None
+ECHO = "-- KEYS  key\n-- ARGV  word\nreturn word"
 
 
 @pytest.mark.by_version
-def test_a_hand_over_does_not_use_the_redis_py_parser(store, monkeypatch, long_lines):
-    store.check(KEY)  # loads the scripts
-    acquire(store)
-    store.acquire(LockRequest(KEY, "b", 60.0, ME._replace(task_id="b"), Place()))
-    monkeypatch.setattr(redis.Connection, "read_response", None)
+@pytest.mark.parametrize("is_in_memory", [False, True])
+def test_a_script_gets_text_and_integers_as_they_are_and_nothing_else(store, is_in_memory):
+    echo = partial((MemoryStore() if is_in_memory else store).run_operation, ECHO, KEY)
+    words = ["", "ä€😀", "1\r\n2", "x" * 10_000, -1, 2**60, Colour.RED, Plan.GOLD]
 
-    assert store.release(KEY, "a")
-    store.await_turn(KEY, "b", 0.5)
-    assert acquire(store, "b").is_acquired
+    for word in (None, True, 1.5, b"bytes", "\ud800"):
+        with pytest.raises(ValueError, match="Cannot send a value"):
+            echo(word=word)
+
+    assert [echo(word=word) for word in words] == [*words[:4], "-1", str(2**60), "red", "3"]
 
 
-@pytest.mark.parametrize("text", ["", "a b  c", "ä€😀", "1\r\n2", "x" * 2 * wire.SHORT], ids=len)
+@pytest.mark.parametrize("text", ["", "a b  c", "ä€😀", "1\r\n2", "x" * 800], ids=len)
 def test_a_duplicate_gets_the_holders_task_id_and_worker_whatever_text_they_contain(store, text):
     first = Claimant(f"{text}1", text, 7, "-abc")
 
@@ -336,12 +315,11 @@ def test_a_duplicate_gets_the_holders_task_id_and_worker_whatever_text_they_cont
     assert (answer.is_reserved, answer.is_stored, answer.is_sure) == (False, False, True)
 
 
-def test_the_brokers_health_check_interval_costs_no_command_and_no_parser(proxy, monkeypatch):
+def test_the_brokers_health_check_interval_costs_no_command(proxy):
     with closing(store_from_url(f"{proxy.url()}?health_check_interval=1", "the test")) as store:
         acquire(store)
         time.sleep(1.1)
         proxy.asked.clear()
-        monkeypatch.delattr(wire, "answer_or_error")
 
         assert acquire(store).is_acquired
 

@@ -32,7 +32,6 @@ from celery_singleton_lock.locking.stores.base import (
     Window,
 )
 from celery_singleton_lock.locking.stores.calls import QueuedCall, Success
-from celery_singleton_lock.locking.stores.client import resp as wire
 from celery_singleton_lock.locking.stores.client.cluster import ClusterRoute
 from celery_singleton_lock.locking.stores.client.connections import NotConnectedError
 from celery_singleton_lock.locking.stores.limits import Override
@@ -389,14 +388,13 @@ def test_every_script_documents_what_it_returns():
     assert all("-- Returns " in path.read_text("utf-8") for path in commands)
 
 
-@pytest.mark.parametrize("interrupted", ["send_packed_command", "short_answer"])
+@pytest.mark.parametrize("interrupted", ["send_packed_command", "read_response"])
 def test_a_signal_between_command_and_reply_does_not_mix_up_later_replies(
     store, monkeypatch, interrupted
 ):
     # Given a connection that has been used, and a soft time limit in the middle of a command
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
-    owner = wire if interrupted == "short_answer" else redis.Connection
-    method = getattr(owner, interrupted)
+    method = getattr(redis.Connection, interrupted)
 
     def interrupt(connection, *args, **kwargs):
         monkeypatch.undo()
@@ -404,7 +402,7 @@ def test_a_signal_between_command_and_reply_does_not_mix_up_later_replies(
             method(connection, *args, **kwargs)
         raise SystemExit
 
-    monkeypatch.setattr(owner, interrupted, interrupt)
+    monkeypatch.setattr(redis.Connection, interrupted, interrupt)
     with pytest.raises(SystemExit):
         store.release(KEY, "not ours")
 

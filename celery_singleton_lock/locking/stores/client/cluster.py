@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 from redis.crc import key_slot
 from redis.exceptions import AskError, MovedError, RedisError, ResponseError
 
+from .commands import Value
 from .connections import Connections, NotConfirmedError, NotConnectedError, Route, ScriptCall
-from .resp import Value
 
 #: Seconds that a command may take to find its node while the cluster moves slots.
 FOUND_WITHIN = 2.0

@@ -7,7 +7,7 @@ servers name only the line of the script.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from ..scripts import Script
 
@@ -53,10 +53,10 @@ def hide_arguments(error: BaseException | None) -> None:
 def advice_on_refusal(error: BaseException, scripts: Iterable[Script]) -> str:
     """Advice to append to the text of a server's error; empty if there is none.
 
-    ``scripts`` are all that were sent. :func:`.resp.answer_or_error` notes which one has failed.
+    ``scripts`` are all that were sent. :func:`.commands.exchange` notes which one has failed.
     """
     text = str(error)
-    question = getattr(error, "question", b"").decode()
+    question = getattr(error, "question", ())
     if "undeclared key" in text:
         return (
             ". The lock scripts use keys that they cannot declare in advance. Start Dragonfly "
@@ -82,7 +82,7 @@ def advice_on_refusal(error: BaseException, scripts: Iterable[Script]) -> str:
     return f". The server does not support {name}. Enable that command, or {otherwise}"
 
 
-def _commands(text: str, question: str, scripts: Iterable[Script]) -> list[str]:
+def _commands(text: str, question: Sequence[str], scripts: Iterable[Script]) -> list[str]:
     """The command that the error ``text`` is about; several if one line of a script has several."""
     if quoted := _QUOTED.search(text):
         return [quoted[1].upper()]
@@ -91,7 +91,7 @@ def _commands(text: str, question: str, scripts: Iterable[Script]) -> list[str]:
     )
     source = next(sent, "")
     if not source or "script" not in text:
-        return question.split("\r\n")[2:3]
+        return list(question[:1])
     if not (line := _LINE.search(text)):
         return _CAUGHT.findall(source)
     before = int(line[1]) - 1

@@ -13,11 +13,11 @@ from ....phrases import REFUSED, UNFIT
 from ..base import ANNOUNCED_WITHIN
 from ..scripts import Arrange, Script
 from .cluster import cluster_refusal
+from .commands import Value
 from .connections import NotConfirmedError, NotConnectedError, ScriptCall, UnfitServerError
 from .credentials import NoCredentialsError
 from .endpoint import Endpoint
 from .refusals import advice_on_refusal, hide_arguments
-from .resp import Value
 
 #: :meth:`ScriptClient.run_each` sends so many script calls at once. Between two such steps, Redis
 #: can serve other clients.

@@ -11,7 +11,6 @@ from redis.exceptions import RedisError
 from ....phrases import NO_SUCH_MASTER
 from .connections import as_mapping
 from .refusals import hide_arguments
-from .resp import packed
 
 
 class PrimaryBySentinel:
@@ -72,7 +71,7 @@ class PrimaryBySentinel:
             connection = sentinel()
             try:
                 connection.connect()
-                connection.send_packed_command([packed(("SENTINEL", question, self._name))])
+                connection.send_command("SENTINEL", question, self._name)
                 answer = connection.read_response()
             except (RedisError, OSError) as error:
                 hide_arguments(error)

@@ -19,9 +19,9 @@ from lupa.lua51 import LuaRuntime, lua_type
 from redis.exceptions import ResponseError
 
 from ....mutexes import SignalSafeEvent, new_mutex
+from ..client.commands import Value, as_texts
 from ..client.connections import Route, ScriptCall
 from ..client.endpoint import Endpoint
-from ..client.resp import Value, as_text
 
 
 @cache
@@ -82,10 +82,8 @@ class EmbeddedRedis(Route):
             self.command(*words)
         if script.sha not in self._compiled:
             self._compiled[script.sha] = self.call("load", _bytecode(script.source))
-        texts = [value if type(value) is str else as_text(value) for value in values]
-        answer, has_pushed, unknown = self.call(
-            "run", self._compiled[script.sha], key_count, *texts
-        )
+        function = self._compiled[script.sha]
+        answer, has_pushed, unknown = self.call("run", function, key_count, *as_texts(values))
         if unknown:
             raise NotImplementedError(f"memory:// does not know {unknown}")
         if has_pushed:

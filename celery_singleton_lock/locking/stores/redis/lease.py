@@ -23,7 +23,7 @@ from ..base import (
     Window,
 )
 from ..calls import QueuedCall, Success
-from ..client.resp import Value
+from ..client.commands import Value
 from ..client.script_client import is_wrong_type
 from ..scripts import load_script
 from ..terms import terms_in
@@ -102,12 +102,8 @@ class RedisLease(RedisServer):
         - It is promised to a retry: see :meth:`hold`.
         - Less than ``at_least_for`` seconds have passed since the first attempt took it.
 
-        Args:
-            key: The lock key.
-            owner_token: The secret of the execution that has the lock.
-            at_least_for: Minimum time in seconds to keep the lock.
-            may_wait: Whether the caller may be waiting in line. False saves the store some work.
-            mark: The run has succeeded, so leave this mark.
+        ``may_wait`` says that the caller may be waiting in line; False saves Redis some work.
+        ``mark`` is left for a run that has succeeded.
 
         Returns:
             False if the lock was not the caller's any more. It was not changed then.
@@ -199,7 +195,7 @@ class RedisLease(RedisServer):
         return parse_reservation(self._client.run(RESERVE, key, **values), keys)
 
     def record(self, success: Success) -> None:
-        """Record a success, without a release."""
+        """Record a success, without a release. It takes up to three round trips."""
         is_known_only_from_result = not success.run.fencing_token
         if is_known_only_from_result and self.find_success(success.window):
             return  # it may be a repeat that was given the result of that success
@@ -255,14 +251,9 @@ class RedisLease(RedisServer):
         A lock that expired or was released stays free. The caller has to know that its run has not
         ended, and that no other run could have had the lock meanwhile.
 
-        Args:
-            key: The lock key.
-            owner_token: The secret of the execution that had the lock.
-            ttl: Seconds that the lock shall live from now on.
-            holder: As ``acquire`` returned it. The lock keeps its fencing token, and later ones are
-                higher.
-            epoch: As ``acquire``, or the last ``restore``, returned it.
-            server: What :meth:`server_of` returned when the lock was last confirmed.
+        ``holder`` and ``epoch`` are what ``acquire`` has returned, or the last ``restore``. The
+        lock keeps its fencing token, and later ones are higher. ``server`` is what
+        :meth:`server_of` returned when the lock was last confirmed.
 
         Returns:
             The store's epoch now; ``None`` if the lock was not restored.

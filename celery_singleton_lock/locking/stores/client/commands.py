@@ -1,0 +1,53 @@
+"""Sends commands over a connection of redis-py, which packs them and parses their answers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from redis.exceptions import ReadOnlyError, ResponseError
+
+Value = str | int
+Command = tuple[Value, ...]
+
+
+def as_texts(values: Sequence[Value]) -> list[str]:
+    """The values of a script as text. redis-py would send the ``repr()`` of an ``IntEnum``."""
+    return [value if type(value) is str else _as_text(value) for value in values]
+
+
+def _as_text(word: Any) -> str:
+    if isinstance(word, str):
+        return str.__str__(word)
+    if isinstance(word, int) and not isinstance(word, bool):
+        return int.__repr__(word)
+    raise ValueError(f"{type(word).__name__} is neither a string nor a number")
+
+
+def exchange(connection: Any, questions: Sequence[Command]) -> list[Any]:
+    """Send commands, and return their answers, or the server's errors in their place.
+
+    After any exception, the caller has to close the connection.
+    """
+    connection.send_packed_command(connection.pack_commands(questions), check_health=False)
+    return [_answer_or_error(connection, question) for question in questions]
+
+
+def _answer_or_error(connection: Any, question: Command) -> Any:
+    """Read one reply. An error reply is returned instead of raised, except for READONLY.
+
+    The error gets the attribute ``question``, because its text may not say what was refused.
+    """
+    try:
+        return connection.read_response()
+    except ResponseError as error:
+        if _is_of_a_replica(error):
+            raise  # the server is no primary any more, so the caller has to look for the new one
+        error.question = question  # type: ignore[attr-defined]
+        return error
+
+
+def _is_of_a_replica(error: BaseException) -> bool:
+    """Whether a server refuses a write because it is a replica, perhaps since a failover."""
+    # Redis 6.2 wraps errors inside a script in its own text, so redis-py does not recognise them.
+    return isinstance(error, ReadOnlyError) or "-READONLY" in str(error)
