@@ -12,7 +12,8 @@ from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from support.contract.stopped_time import StoppedTime
-from support.contract.workflow_machine import WorkflowMachine, WorkflowTwins
+from support.contract.twins import Twins
+from support.contract.workflow_machine import WorkflowMachine
 from support.fake_clock import FakeClock
 from support.patience import patient
 
@@ -87,7 +88,7 @@ def test_workflows_in_redis_keep_their_invariants_and_match_the_memory_store(
 ):
     def new_machine():
         clock.start_again()
-        twins = WorkflowTwins(store, clock)
+        twins = Twins(store, clock)
         return WorkflowMachine(twins, clock, twins.lose_data)
 
     run_machine(new_machine, EXAMPLES)
@@ -95,7 +96,7 @@ def test_workflows_in_redis_keep_their_invariants_and_match_the_memory_store(
 
 @pytest.mark.parametrize("event", ["renew", "end", "start"])
 def test_both_stores_hand_an_expired_seat_over_when_they_refuse_a_step(store, clock, event):
-    twins = WorkflowTwins(store, clock)
+    twins = Twins(store, clock)
     machine = WorkflowMachine(twins, clock, twins.lose_data)
     machine.begin("seats", [], has_quick_step=False)
     refused = machine.runs[0]

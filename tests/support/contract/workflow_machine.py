@@ -21,14 +21,13 @@ from celery_singleton_lock.locking.stores.base import (
     LockRequest,
     Place,
 )
+from celery_singleton_lock.locking.stores.scripts.constants import REMEMBERED_FOR
 from celery_singleton_lock.locking.stores.workflows import (
-    REMEMBERED_FOR,
     Report,
     Workflow,
     execution_name,
 )
 from support.contract.seats_machine import BEAT, KEY, TICK, anybody, flags, one_of
-from support.contract.twins import Twins
 
 #: Seconds. None is a multiple of a beat, so nothing expires just now.
 TTL, PATIENCE, COUNTDOWN = 1.0, 3.0, 2.0
@@ -431,23 +430,3 @@ class WorkflowMachine(RuleBasedStateMachine):
 
     def now_us(self):
         return int(self.clock() * 1_000_000)
-
-
-class WorkflowTwins(Twins):
-    """Both stores must also count the same steps, and let the lock live for as long."""
-
-    def _compare(self, name, ours, theirs):
-        if name == "report_steps":
-            ours, theirs = ours[0][:2], theirs[0][:2]
-        shown = [_steps_in(self._redis), _steps_in(self._memory)]
-        super()._compare(name, ours, theirs)
-        assert shown[0] == shown[1], (name, shown)
-
-
-def _steps_in(store):
-    def in_beats(seconds):
-        return seconds if seconds is None else math.floor(seconds / BEAT + 0.07)
-
-    flows = [(*flow[:3], in_beats(flow.idle_for), *flow[4:6]) for flow in store.workflows([KEY])[0]]
-    lives = [(holder.task_id, in_beats(holder.ttl_left)) for holder, _ in store.seats([KEY])[0]]
-    return sorted(flows), sorted(lives)

@@ -174,9 +174,9 @@ def test_a_lock_shows_the_same_as_if_its_holders_had_renewed_it_for_so_long(scen
         clock.advance(47.0)
 
         assert shown_by(store) == shown_by(control)
-    assert (
-        store.reserve(LOCK, SLOT, 9.0).is_reserved == control.reserve(LOCK, SLOT, 9.0).is_reserved
-    )
+    if not store.status(LOCK).waiting:  # in the control, nobody has renewed their places
+        ours, theirs = (each.reserve(LOCK, SLOT, 9.0) for each in (store, control))
+        assert ours.is_reserved == theirs.is_reserved
 
 
 def test_a_kept_seat_is_free_when_its_time_is_over_although_a_held_one_expires_sooner():
