@@ -1,4 +1,4 @@
-"""Turns the answers of the Redis store's scripts into the values that a store returns."""
+"""Turns the answers of the scripts into the values that the store returns."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Any
 
 from ....errors import Holder
 from ..base import (
-    NO_HOLDER,
     UNSTORED,
     UNSURE,
     Acquisition,
@@ -44,7 +43,7 @@ def parse_refusal(answer: str, place: Place | None = None) -> Acquisition:
         success = replace(_holder(**refusal["success"]), state="succeeded")
         return Acquisition(False, success, is_done=True)
     if "is_done" in refusal:
-        return Acquisition(False, NO_HOLDER, is_done=True)
+        return Acquisition(False, Holder("", "", 0, 0.0, 0), is_done=True)
     if place and "number" in refusal:
         place = place._replace(number=int(refusal["number"]), served=refusal["served"])
     else:
