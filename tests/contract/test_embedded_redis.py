@@ -125,6 +125,8 @@ def test_so_is_any_sequence_of_them(new_stores, line):
         "return type(redis.pcall('PEXPIRE', 'k', 'soon').err)",
         "return #redis.call('TIME')",
         "error('on purpose')",
+        "error({1, 2})",
+        "return {ok = ''}",
         "return cjson.encode({2 ^ 53, 0.5, {}, {a = true}, '/\\127\\0\\n'})",
     ],
 )
@@ -185,6 +187,12 @@ UNKNOWN = {
     "cmsgpack.pack(1)": "the global cmsgpack",
     "os.time()": "the global os",
     "local found = misspelt": "the global misspelt",
+    "KEYS = nil": "the global KEYS",
+    "redis.call = nil": "redis.call",
+    "string.mine = 1": "string.mine",
+    "math.random()": "math.random",
+    "return {double = 1.5}": "a reply with .*double",
+    "redis.call('PEXPIRE', 'k', 2 ^ 53)": "an integer as long as",
     "forgotten_local = 1": "the global forgotten_local",
 }
 

@@ -11,8 +11,6 @@ from celery_singleton_lock.locking.keys import lock_key, wildcard_of
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import (
-    HANDED_OVER_FOR,
-    MOST_PASSES_IN_ALL,
     Claimant,
     LockRequest,
     Parked,
@@ -22,7 +20,11 @@ from celery_singleton_lock.locking.stores.base import (
 )
 from celery_singleton_lock.locking.stores.limits import Override, RateUse
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from celery_singleton_lock.locking.stores.scripts.constants import LONGEST_DOZE
+from celery_singleton_lock.locking.stores.scripts.constants import (
+    HANDED_OVER_FOR,
+    LONGEST_DOZE,
+    MOST_PASSES_IN_ALL,
+)
 from celery_singleton_lock.locking.stores.terms import UNLIMITED, Rate, Terms
 from support.contract.dozing_line import BEAT, FOR_EVER, KEY, DozingLine
 from support.contract.stopped_time import StoppedTime

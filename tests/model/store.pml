@@ -7,10 +7,10 @@
  *   CALL(t)        what becomes of the wake-up of a run that is parked
  *   LEFT(t)        what has to be true of a run for which a free lock is left              */
 #ifndef MOST_PASSES
-#define MOST_PASSES 0                    /* 3 in stores/base.py; 0: reached long ago */
+#define MOST_PASSES 0                    /* 3 in stores/constants.py; 0: reached long ago */
 #endif
 #ifndef MOST_PASSES_IN_ALL
-#define MOST_PASSES_IN_ALL 0             /* 6 there */
+#define MOST_PASSES_IN_ALL 0             /* 6 in stores/scripts/constants.py */
 #endif
 #define BIT(t) (1 << (t))
 #define LAST 255                         /* behind every number */

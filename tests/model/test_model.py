@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from celery_singleton_lock.locking.stores.base import MOST_PASSES, MOST_PASSES_IN_ALL
+from celery_singleton_lock.locking.stores.base import MOST_PASSES
+from celery_singleton_lock.locking.stores.scripts.constants import MOST_PASSES_IN_ALL
 from support.servers import missing
 
 ROOT = Path(__file__).parents[2]

@@ -22,6 +22,7 @@ from celery_singleton_lock import (
     lock_refused,
     locks,
 )
+from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.testing import (
     assert_duplicate,
     assert_free,
@@ -246,6 +247,16 @@ def test_a_key_prefix_set_in_a_block_hides_the_existing_locks_until_the_block_en
 def test_a_setting_that_would_change_nothing_is_an_error(app, name, match):
     with pytest.raises(ConfigurationError, match=match):
         settings(app, **{name: 1}).__enter__()
+
+
+def test_fresh_locks_frees_its_lua_although_a_thread_may_still_have_the_store():
+    app = Celery("own", broker="memory://", set_as_current=False)
+
+    with fresh_locks(app), lock(app, "anvil"):
+        store = AppLocks.of(app).store
+        assert store.redis._db
+
+    assert store.redis._db is None
 
 
 def test_fresh_locks_also_clears_a_configured_memory_store():

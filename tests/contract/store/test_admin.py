@@ -7,13 +7,13 @@ import pytest
 from celery_singleton_lock.errors import Holder
 from celery_singleton_lock.locking.keys import named_lock_key, queued_key, wildcard_of
 from celery_singleton_lock.locking.stores.base import (
-    HANDED_OVER_FOR,
     Claimant,
     LockRequest,
     Parked,
     ParkedRun,
     Place,
 )
+from celery_singleton_lock.locking.stores.scripts.constants import HANDED_OVER_FOR
 
 pytestmark = pytest.mark.quick
 

@@ -6,13 +6,8 @@ import time
 
 import pytest
 
-from celery_singleton_lock.locking.stores.base import (
-    FOLLOW_UP_FOR,
-    Claimant,
-    Generation,
-    LockRequest,
-    Place,
-)
+from celery_singleton_lock.locking.stores.base import Claimant, Generation, LockRequest, Place
+from celery_singleton_lock.locking.stores.scripts.constants import FOLLOW_UP_FOR
 
 pytestmark = pytest.mark.quick
 

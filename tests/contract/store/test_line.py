@@ -8,13 +8,15 @@ import pytest
 
 from celery_singleton_lock.locking.stores.base import (
     DUE_FOR,
-    HANDED_OVER_FOR,
     MOST_PASSES,
-    MOST_PASSES_IN_ALL,
     PLACE_LIVES,
     Claimant,
     LockRequest,
     Place,
+)
+from celery_singleton_lock.locking.stores.scripts.constants import (
+    HANDED_OVER_FOR,
+    MOST_PASSES_IN_ALL,
 )
 
 pytestmark = pytest.mark.quick
@@ -118,7 +120,7 @@ def test_a_handed_over_lock_counts_as_held_from_when_it_is_taken(runs, store, le
     let_time_pass(0.3)
 
     assert runs.new_one_has("b")
-    assert store.holder(KEY).since > handed_over + 0.299
+    assert store.holder(KEY).since >= handed_over + 0.3
 
 
 def test_who_stands_in_line_and_asks_without_its_place_is_not_refused_for_its_own_sake(

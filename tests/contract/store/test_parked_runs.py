@@ -8,7 +8,6 @@ from itertools import count
 import pytest
 
 from celery_singleton_lock.locking.stores.base import (
-    HANDED_OVER_FOR,
     PLACE_LIVES,
     Claimant,
     Doze,
@@ -17,6 +16,7 @@ from celery_singleton_lock.locking.stores.base import (
     ParkedRun,
     Place,
 )
+from celery_singleton_lock.locking.stores.scripts.constants import HANDED_OVER_FOR
 
 pytestmark = pytest.mark.quick
 

@@ -7,13 +7,10 @@ from __future__ import annotations
 
 import pytest
 
-from celery_singleton_lock.locking.stores.base import (
+from celery_singleton_lock.locking.stores.base import MOST_PASSES, Generation, Mark, Place
+from celery_singleton_lock.locking.stores.scripts.constants import (
     HANDED_OVER_FOR,
-    MOST_PASSES,
     MOST_PASSES_IN_ALL,
-    Generation,
-    Mark,
-    Place,
 )
 from support.contract.room import KEY, LONG, Room
 

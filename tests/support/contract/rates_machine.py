@@ -14,7 +14,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from celery_singleton_lock.locking.keys import wildcard_of
 from celery_singleton_lock.locking.stores.base import (
-    SERVED_LIVES,
     Claimant,
     LockRequest,
     Parked,
@@ -23,6 +22,7 @@ from celery_singleton_lock.locking.stores.base import (
     announced_in,
 )
 from celery_singleton_lock.locking.stores.limits import KINDS, Override, kind_of
+from celery_singleton_lock.locking.stores.scripts.constants import SERVED_LIVES
 from celery_singleton_lock.locking.stores.terms import PLAIN, UNLIMITED, Rate, Terms
 from support.contract.seats_machine import BEAT, KEY, LONG, SHORT, TICK, anybody, flags, one_of
 

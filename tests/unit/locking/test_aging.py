@@ -193,3 +193,32 @@ def test_a_kept_seat_is_free_when_its_time_is_over_although_a_held_one_expires_s
     store.grow_older(1.0)
 
     assert ask("2.next").is_acquired
+
+
+@pytest.mark.parametrize(
+    "name", ["etl:flow", "a:flow:b", "a:seat-of:b", "}:instead:", "a:*", DIGEST]
+)
+def test_no_lock_name_is_taken_for_a_kind_of_key(name):
+    store = MemoryStore()
+    key = keys.named_lock_key("singleton:", name, DIGEST)
+    store.acquire(LockRequest(key, "2.a/1/60000", 30.0, HOLDER))
+    store.pause(key, "ann", 7, 60.0)
+    store.pause(keys.wildcard_of(key), "ann", 7, 60.0)
+
+    store.grow_older(60.0)
+
+    assert store.acquire(LockRequest(key, "2.b/1/60000", 30.0, SLOT)).is_acquired
+    assert [seat.holder.task_id for seat in store.seats([key])[0]] == ["holder", "in a slot"]
+
+
+@pytest.mark.parametrize("calls_before", [0, 1, 3000])
+def test_a_period_ends_when_a_frozen_clock_is_moved_by_just_that_much(calls_before):
+    store = MemoryStore(clock := FakeClock(NOW))
+    for _ in range(calls_before):
+        store.holder(LOCK)
+    store.acquire(LockRequest(LOCK, "a/1/60000", 30.0, HOLDER))
+    store.release(LOCK, "a/1/60000", at_least_for=60.0)
+
+    clock.advance(60.0)
+
+    assert store.acquire(LockRequest(LOCK, "b/1/60000", 30.0, SLOT)).is_acquired

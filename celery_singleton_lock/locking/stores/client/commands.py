@@ -8,20 +8,18 @@ from typing import Any
 from redis.exceptions import ReadOnlyError, ResponseError
 
 Value = str | int
-Command = tuple[Value, ...]
+Command = tuple[Value | bytes, ...]
 
 
-def as_texts(values: Sequence[Value]) -> list[str]:
-    """The values of a script as text. redis-py would send the ``repr()`` of an ``IntEnum``."""
-    return [value if type(value) is str else _as_text(value) for value in values]
+def encoded(values: Sequence[Value]) -> list[bytes]:
+    """The values of a script as bytes. Raises ``ValueError`` for any other type, or broken text."""
+    return [str.encode(value) if isinstance(value, str) else _number(value) for value in values]
 
 
-def _as_text(word: Any) -> str:
-    if isinstance(word, str):
-        return str.__str__(word)
-    if isinstance(word, int) and not isinstance(word, bool):
-        return int.__repr__(word)
-    raise ValueError(f"{type(word).__name__} is neither a string nor a number")
+def _number(value: object) -> bytes:
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise ValueError(f"{type(value).__name__} is neither a string nor a number")
+    return b"%d" % value  # redis-py would send the repr() of an IntEnum
 
 
 def exchange(connection: Any, questions: Sequence[Command]) -> list[Any]:

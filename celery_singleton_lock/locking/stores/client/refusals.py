@@ -56,7 +56,7 @@ def advice_on_refusal(error: BaseException, scripts: Iterable[Script]) -> str:
     ``scripts`` are all that were sent. :func:`.commands.exchange` notes which one has failed.
     """
     text = str(error)
-    question = getattr(error, "question", ())
+    question = getattr(error, "question", ())[:2]  # the command, and which script
     if "undeclared key" in text:
         return (
             ". The lock scripts use keys that they cannot declare in advance. Start Dragonfly "

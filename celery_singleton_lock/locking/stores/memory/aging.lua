@@ -48,12 +48,18 @@ local function time_in_ms(key)
   values[key] = string.format("%.0f", values[key] - passed_us / 1000)
 end
 
-local function workflow_of(key)
-  return string.match(key, ":flow:(.*):%a+$")
+local DIGEST = string.rep("%x", 40)
+
+-- What follows the bucket. The lock is left out of a key of its line, as its name may be anything.
+local function kind_of(key)
+  local name = string.match(key, "}:(.*)") or key
+  local rest = string.match(name, "^line:.*:%*(:%a+)$")
+    or string.match(name, "^line:.*:" .. DIGEST .. "(.*)")
+  return rest and "line" .. rest or name
 end
 
 local function age_if_idle(key)
-  if not is_running[workflow_of(key)] then
+  if not is_running[string.match(kind_of(key), "^line:flow:(.*):")] then
     age(key)
   end
 end
@@ -69,21 +75,20 @@ local function age_entry(key)
   end
 end
 
--- A pattern for what follows the bucket, and what is done to such a key. The first match counts.
+-- A pattern for a kind, and what is done to such a key. The first match counts.
 local RULES = {
-  {"^line:.*:seat%-of:", stay},
-  {"^line:.*:paused$", age, json_string},
-  {"^line:.*:limit$", age, json_string},
-  {"^line:.*:rate$", age, json_string},
-  {"^line:.*:starts$", age, scores_in(1)},
-  {"^line:.*:starts:heirs$", age, scores_in(1000)},
-  {"^line:.*:starts:%a+$", age},
-  {"^line:.*:seats:since$", scores_in(1)},
-  {"^line:.*:flow:last$", age},
-  {"^line:.*:flow:.*:queued$", age_if_idle, scores_in(1000)},
-  {"^line:.*:flow:.*:active$", age_if_idle, time_in_ms},
-  {"^line:.*:flow:.*:%a+$", age_if_idle},
-  {"^line:", stay},
+  {"^line:paused$", age, json_string},
+  {"^line:limit$", age, json_string},
+  {"^line:rate$", age, json_string},
+  {"^line:starts$", age, scores_in(1)},
+  {"^line:starts:heirs$", age, scores_in(1000)},
+  {"^line:starts:%a+$", age},
+  {"^line:seats:since$", scores_in(1)},
+  {"^line:flow:last$", age},
+  {"^line:flow:.*:queued$", age_if_idle, scores_in(1000)},
+  {"^line:flow:.*:active$", age_if_idle, time_in_ms},
+  {"^line:flow:.*:%a+$", age_if_idle},
+  {"^line", stay},
   {"^newest:", age, json_fields},
   {"^burst:", stay},
   {"^called:", stay},
@@ -94,9 +99,9 @@ local RULES = {
 }
 
 local function apply_rule(key)
-  local name = string.match(key, "}:(.*)") or key
+  local kind = kind_of(key)
   for _, rule in ipairs(RULES) do
-    if string.find(name, rule[1]) then
+    if string.find(kind, rule[1]) then
       for i = 2, #rule do
         rule[i](key)
       end
@@ -110,12 +115,12 @@ local function owner_of(key)
 end
 
 local function note_if_running(key)
-  local owner = owner_of(key)
-  if owner and string.find(owner, "[^+]$") and not string.find(key, "}:instead:") then
+  local owner, kind = owner_of(key), kind_of(key)
+  local workflow = string.match(kind, "^line:flow:(.*):running$")
+  if owner and string.find(owner, "[^+]$") and not string.find(kind, "^instead:") then
     is_running[owner] = true
-  elseif types[key] == "zset" and string.find(key, ":flow:.*:running$")
-    and db.call("ZRANGE", key, math.floor(db.now_us / 1000), "+inf", "BYSCORE")[1] then
-    is_running[workflow_of(key)] = true
+  elseif workflow and db.call("ZRANGE", key, db.now_us / 1000, "+inf", "BYSCORE")[1] then
+    is_running[workflow] = true
   end
 end
 
@@ -145,7 +150,7 @@ function db.grow_older(us)
     end
   end
   for _, key in ipairs(keys) do
-    if types[key] == "zset" and string.find(key, "}:line:.*:seats$") then
+    if kind_of(key) == "line:seats" then
       follow_seats(key)
     end
   end

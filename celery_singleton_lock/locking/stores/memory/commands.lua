@@ -20,7 +20,7 @@ local function integer(text)
   if text ~= "0" and not string.find(text or "", "^%-?[1-9]%d*$") then
     error("ERR value is not an integer or out of range", 0)
   end
-  return tonumber(text)
+  return #text <= 15 and tonumber(text) or db.does_not_know("an integer as long as " .. text)
 end
 
 local function count(words, is_counted)

@@ -19,22 +19,24 @@ from lupa.lua51 import LuaRuntime, lua_type
 from redis.exceptions import ResponseError
 
 from ....mutexes import SignalSafeEvent, new_mutex
-from ..client.commands import Value, as_texts
+from ..client.commands import Value, encoded
 from ..client.connections import Route, ScriptCall
 from ..client.endpoint import Endpoint
 
 
 @cache
 def _bytecode(source: str) -> bytes:
-    """Compiled only once, because each test has a new store, and this takes longer than most."""
+    """Compiled once in a process, because each test has a new store, and compiling is slow."""
     lua = LuaRuntime(encoding=None)
     return bytes(lua.eval("string.dump")(lua.compile(source.encode())))
 
 
-_PARTS = [
-    _bytecode((files(__package__) / f"{name}.lua").read_text("utf-8"))
-    for name in ("keyspace", "commands", "json", "aging", "server")
-]
+def _new_db() -> Any:
+    lua = LuaRuntime()
+    db = lua.table()
+    for name in ("keyspace", "commands", "json", "aging", "server"):
+        lua.execute(_bytecode((files(__package__) / f"{name}.lua").read_text("utf-8")), db)
+    return db
 
 
 class EmbeddedRedis(Route):
@@ -45,27 +47,36 @@ class EmbeddedRedis(Route):
 
     Args:
         clock: Returns seconds since the epoch, instead of a server's clock.
-        tick_us: By how much the time moves on from one script to the next while that clock stands
-            still, as it does in tests and for some ms on Windows. A line is sorted by time.
+        tick_us: By how much the time moves on with each call while that clock stands still, as it
+            does in some tests, because a line is sorted by time.
     """
 
     def __init__(self, clock: Callable[[], float], tick_us: int) -> None:
         self.clock = clock
         self._mutex = new_mutex()
-        runtime = LuaRuntime()
-        self._db = runtime.table(tick_us=tick_us)
-        for part in _PARTS:
-            runtime.execute(part, self._db)
-        self._server = self._db.server
-        #: The digest of a script → its function in Lua.
-        self._compiled: dict[str, Any] = {}
+        self._tick_us = tick_us
+        #: What the clock showed last, and the sum of all ticks.
+        self._last_us = 0
+        self._ahead_us = 0
+        #: The table ``db`` of the Lua files. Lua starts when it is first needed.
+        self._db: Any = None
         #: One for each thread that waits for an item of a list.
         self._sleepers: set[SignalSafeEvent] = set()
 
     def call(self, name: str, *args: Any) -> Any:
         """Call a function of server.lua, at the present time."""
         with self._mutex:  # or a thread could come last with an earlier time
-            return self._server(round(self.clock() * 1_000_000), name, *args)
+            self._db = self._db or _new_db()
+            now_us = round(self.clock() * 1_000_000)
+            if now_us == self._last_us:
+                self._ahead_us += self._tick_us
+            self._last_us = now_us
+            return self._db.server(now_us + self._ahead_us, name, *args)
+
+    def flush(self) -> None:
+        """Forget all data, and free Lua's memory, which Python's garbage collector does not see."""
+        with self._mutex:
+            self._db = None
 
     def run(self, call: ScriptCall) -> tuple[Any, bool]:
         answer = self._answer_or_error(call)
@@ -80,10 +91,10 @@ class EmbeddedRedis(Route):
         script, key_count, values, _, preceded_by = call
         for words in preceded_by:
             self.command(*words)
-        if script.sha not in self._compiled:
-            self._compiled[script.sha] = self.call("load", _bytecode(script.source))
-        function = self._compiled[script.sha]
-        answer, has_pushed, unknown = self.call("run", function, key_count, *as_texts(values))
+        args = script.sha, key_count, *encoded(values)
+        # As with EVALSHA and EVAL, the script itself is only passed if Lua does not have it yet.
+        outcome = self.call("run", None, *args) or self.call("run", _bytecode(script.source), *args)
+        answer, has_pushed, unknown = outcome
         if unknown:
             raise NotImplementedError(f"memory:// does not know {unknown}")
         if has_pushed:
@@ -145,9 +156,11 @@ def _as_reply(value: Any) -> Any:
         return None
     if lua_type(value) != "table":
         return int(value)
-    if value.err:
+    if value.err is not None:
         return ResponseError(value.err)
+    if value[1] is None and list(value) not in ([], ["ok"]):
+        raise NotImplementedError(f"memory:// does not know a reply with {list(value)}")
     items: list[Any] = []
     while (item := value[len(items) + 1]) is not None:  # Redis ends a list at its first nil
         items.append(_as_reply(item))
-    return value.ok or items
+    return items if value.ok is None else value.ok
