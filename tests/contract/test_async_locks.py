@@ -21,6 +21,7 @@ from celery_singleton_lock import ConfigurationError, LockHeldError, StoreError,
 from celery_singleton_lock.app import circuit_breaker, manual_wait
 from celery_singleton_lock.app import locks as app_locks
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.testing import store_away
 from support.contract.both_stores import store_by_real_clock  # noqa: F401
 from support.patience import patient
@@ -342,7 +343,7 @@ def test_a_thread_that_starts_only_after_the_cancellation_does_not_ask(anvils, m
 def test_the_thread_of_a_cancelled_coroutine_is_woken_from_its_doze(
     app, anvils, store, monkeypatch
 ):
-    if not store.is_shared_between_processes:
+    if isinstance(store, MemoryStore):
         pytest.skip("no process dozes in this store")
     another_holds(app, anvils.key)
     popped, is_dozing = [], threading.Event()
