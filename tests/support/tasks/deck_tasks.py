@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import logging
 from functools import partial
+from unittest import mock
 
 from celery_singleton_lock import SingletonTask, compatibility
 from celery_singleton_lock.body.run import Run
-from celery_singleton_lock.locking.stores import redis
+from celery_singleton_lock.locking.stores.redis import lease
 from celery_singleton_lock.worker import deck
 from support.apps.worker_app import _recorded, _wait_at_gate, app
 
 if "on_deck_for" in app.conf:
-    redis.ON_DECK_FOR = app.conf.on_deck_for
-    deck.TIME_LIMIT_GRACE = 3600.0
-    deck.BRIEF_HOLD = 1.0
+    # Unlike an assignment, a patch fails if its constant has moved to another module.
+    mock.patch.object(lease, "ON_DECK_FOR", app.conf.on_deck_for).start()
+    mock.patch.multiple(deck, TIME_LIMIT_GRACE=3600.0, BRIEF_HOLD=1.0).start()
 if "needs_name" in app.conf:
     compatibility.TABLE["deck"].append(compatibility.Row("billiard.pool", app.conf.needs_name))
 
