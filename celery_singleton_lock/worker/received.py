@@ -49,7 +49,8 @@ def show_running_to_celery() -> None:
     """Have Celery find each running body by its task id, for ``terminate`` and ``query_task``.
 
     Celery has one entry for each id, which a second delivery of the message replaces and then
-    removes. If both are in a slot, the older one has the lock.
+    removes. If both are in a slot, the older one has the lock. Without this,
+    ``singleton release`` could take a running task for a dead one.
     """
     for request in running():
         if request in state.active_requests:

@@ -6,13 +6,14 @@ Celery itself ends a revoked run only when the run is due.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import wraps
 from typing import Any
 
 from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from ..callers.databases import reopen_dropped_connections
+from ..internals import before_request_lookups
 from ..messages.delivery import running_consumer
 from .base_request import BaseRequest
 from .received import all_received, received, show_running_to_celery
@@ -21,30 +22,20 @@ from .waiting.parking import get_parking
 
 
 def install_revoke_hooks() -> None:
-    """Wrap Celery's remote commands that revoke runs, and the one that looks them up."""
+    """Wrap Celery's remote commands that revoke runs, and its search for them by task id."""
     from celery.worker.control import Panel  # only workers need it
 
-    for name, wrap in (
-        ("revoke", partial(_with_cleanup, revoked=_revoked_by_id)),
-        ("terminate", partial(_with_cleanup, revoked=_revoked_by_id)),
-        ("revoke_by_stamped_headers", partial(_with_cleanup, revoked=_revoked_by_stamp)),
-        ("query_task", _finding_bodies),
+    if hasattr(Panel.data["revoke"], "singleton_own"):  # wrapped already
+        return
+    before_request_lookups(show_running_to_celery)
+    for name, revoked in (
+        ("revoke", _revoked_by_id),
+        ("terminate", _revoked_by_id),
+        ("revoke_by_stamped_headers", _revoked_by_stamp),
     ):
         command = Panel.data[name]
-        if not hasattr(command, "singleton_own"):  # not wrapped yet
-            Panel.data[name] = wrap(command)
-            Panel.data[name].singleton_own = command
-
-
-def _finding_bodies(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap ``query_task``, or ``singleton release`` could take a running task for a dead one."""
-
-    @wraps(command)
-    def command_with_hook(*args: Any, **kwargs: Any) -> Any:
-        show_running_to_celery()
-        return command(*args, **kwargs)
-
-    return command_with_hook
+        Panel.data[name] = _with_cleanup(command, revoked)
+        Panel.data[name].singleton_own = command
 
 
 def _revoked_by_id(task_id: Any = None, **_: Any) -> list[BaseRequest]:
@@ -78,7 +69,6 @@ def _with_cleanup(
     @wraps(command)
     def command_with_hook(state: Any, *args: Any, **kwargs: Any) -> Any:
         reopen_dropped_connections()  # Celery stores REVOKED
-        show_running_to_celery()
         # First, because a caller that sees REVOKED may send the call again at once.
         if revoked is _revoked_by_id and (record := get_revoke_record(state.consumer)):
             record.add(maybe_list(kwargs.get("task_id")) or ())
