@@ -5,7 +5,7 @@ SingletonError
 ├── KeyDerivationError    these arguments cannot be turned into a lock key
 ├── LockHeldError         another run holds the lock; carries ``holder``
 │   └── DuplicateTaskError    skipped, or not sent; also Celery's TaskRevokedError (in ``results``)
-├── DeliveryLimitError    the task's worker crashed as often as its queue allows
+├── DeliveryLimitError    the task's worker crashed as often as the task may start
 ├── LeaseLostError        the task lost its lock while it was running
 └── StoreError            the store did not answer; ``__cause__`` is the client's own error
 
@@ -152,7 +152,10 @@ class LockHeldError(SingletonError):
 
 
 class DeliveryLimitError(SingletonError):
-    """The task's worker was killed on every delivery, and the queue's delivery limit is reached."""
+    """The task's worker was killed on every delivery, and the task may not start again.
+
+    That is the delivery limit of its queue, or three starts if ``acks_late`` is only a default.
+    """
 
 
 class LeaseLostError(SingletonError):

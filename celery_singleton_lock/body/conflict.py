@@ -1,9 +1,9 @@
 """What happens to a run whose lock is held: it is skipped, fails, or waits.
 
 ``ConflictHandler.resolve`` is the entry point. The task's policy, from :mod:`..options.policies`,
-decides on an outcome, and this module carries it out. With the default policy, ``resolve`` calls
-``_wait_for_finished_holder``, and then ``_apply_policy`` and ``_skip_or_fail``, which skips the
-run.
+decides on an outcome, and this module carries it out. For a duplicate under the default policy,
+``resolve`` calls ``_wait_for_finished_holder``, and then ``_apply_policy`` and ``_skip_or_fail``,
+which skips the run. :mod:`.duplicates` says which runs are duplicates.
 
 A run that waits does so in one of three places. As a rule it is requeued, and then *parked* in a
 worker's main process, until a release *wakes* it. If it cannot be parked, it *polls*: it is
@@ -36,6 +36,7 @@ from ..options.policies import (
     Block,
     Conflict,
     Fail,
+    FailRepeat,
     Outcome,
     Policy,
     Requeue,
@@ -43,13 +44,12 @@ from ..options.policies import (
     policy_name,
     requeue_delay,
 )
-from .after_outage import find_equal_call
+from .autoretry import raise_or_retry
 from .conflict_log import log_conflict
+from .duplicates import Cover, find_cover, is_holder_revoked
 from .finishing import is_about_to_release, may_release_soon, note_timeout
 from .late_calls import may_take_reservation, take_reservation
-from .paused import first_equal_call
 from .requeue import requeue
-from .revoked_holders import pass_revoked_holder
 from .run import Run
 from .store_access import acquire, call_store, is_kept_for_min_hold, is_with_itself
 
@@ -110,8 +110,8 @@ class ConflictHandler:
         self._run = run
         self._attempts = run.waiting.requeues  # tries so far, for the backoff
         self._policy = run.options.policy
-        #: Whether only an outage has delayed the run, and an equal call is doing its work.
-        self._is_late_duplicate = False
+        #: Which call does the run's work; ``None`` until a policy would drop the run.
+        self._cover: Cover | None = None
 
     def resolve(self, answer: Acquisition) -> None:
         """Return once the run has its lock. Otherwise raise, so that its body is not called.
@@ -124,19 +124,10 @@ class ConflictHandler:
             LockHeldError: The run fails, because its policy says so.
         """
         run = self._run
-        if answer.is_paused:  # of equal calls, only the first waits for the end of a pause
-            first = first_equal_call(run, pause_left=answer.holder.ttl_left or 0)
-            if first:
-                self.end_as_duplicate_of(first)
         if may_take_reservation(run, answer):  # its own expired, and a newer queued call has one
             answer = take_reservation(run, answer)
-        answer = pass_revoked_holder(run, answer)
+        answer = self._free_revoked_reservation(answer)
         answer = self._wait_for_finished_holder(answer)
-        if run.waiting.is_only_delayed_by_outage and not answer.is_acquired:
-            equal_call = find_equal_call(run, answer)
-            if equal_call.waiting_call:
-                self.end_as_duplicate_of(equal_call.waiting_call)
-            self._is_late_duplicate = equal_call.is_holder
         while not answer.is_acquired:  # more than once if the run cannot be requeued
             answer = self._apply_policy(answer)
 
@@ -147,7 +138,7 @@ class ConflictHandler:
         self._skip_or_fail(self._describe(answer), outcome)
 
     def end_as_duplicate_of(self, first: Holder) -> NoReturn:
-        """Skip or fail a run, because an equal call is already waiting: see :mod:`.paused`."""
+        """Skip or fail a run, because an equal call is already waiting: see :mod:`.duplicates`."""
         run = self._run
         if run.waiting.place:  # leave the line, and pass the lock on if it was handed to this run
             run.locks.cancel(run.key, run.id, place=Place(run.waiting.place))
@@ -169,6 +160,7 @@ class ConflictHandler:
         """
         conflict = self._describe(answer)
         self._policy = self._choose_policy(conflict)
+        self._look_for_cover(answer, conflict)
         outcome = self._decide(conflict)
         if isinstance(outcome, Block):
             answer, conflict, outcome = self._wait_in_slot(answer, conflict, outcome)
@@ -188,6 +180,35 @@ class ConflictHandler:
         if answer.is_acquired:
             return answer
         return self._requeue(answer, outcome)
+
+    def _look_for_cover(self, answer: Acquisition, conflict: Conflict) -> None:
+        """If the run's policy would drop it, but no other call does its work, have it wait."""
+        run = self._run
+        policy = run.options.policy if answer.is_paused else self._policy
+        if not policy.drops_duplicates:
+            return
+        if self._cover is None:
+            self._cover = find_cover(run, answer)
+        if self._cover.waiting_call:
+            self.end_as_duplicate_of(self._cover.waiting_call)
+        # Under "skip" and "fail", a run that was let in before waits without a timeout (R5).
+        waits_in_any_case = conflict.was_let_in_before and not run.options.has_default_policy
+        if not (self._cover.is_holder or waits_in_any_case):
+            self._policy = POLICIES["wait"]
+
+    def _free_revoked_reservation(self, answer: Acquisition) -> Acquisition:
+        """If the lock is kept for a call that has been revoked, free it and ask again.
+
+        As a rule, ``delay()`` has seen to that. But it cannot while the store is down, and for a
+        call that is always published, it knows only the revokes of its own process.
+        """
+        run = self._run
+        is_kept_in_vain = answer.is_holder_queued and not run.must_not_be_skipped
+        if not (is_kept_in_vain and run.options.may_drop_calls and is_holder_revoked(run, answer)):
+            return answer
+        min_hold = run.options.lock_min_hold_from_start
+        call_store(run, partial(run.locks.store.cancel, run.key, answer.holder.task_id, min_hold))
+        return acquire(run, answer.place)
 
     # --- waiting in the worker process ---
 
@@ -388,7 +409,7 @@ class ConflictHandler:
         if not conflict.is_superseded:  # its "holder" may have ended long ago
             time_limits = run.task.request.timelimit
             warn_if_overdue(run.task, run.key, conflict.holder, time_limits)
-        outcome = decide(self._policy, conflict, self._is_late_duplicate)
+        outcome = decide(self._policy, conflict, bool(self._cover and self._cover.is_holder))
         if isinstance(outcome, Block) and not run.is_eager and run.locks.is_stopping():
             return Requeue(run.requeue_countdown)
         return outcome
@@ -453,7 +474,9 @@ class ConflictHandler:
         is_place_recorded = answer.place is not None and answer.place.due_in == due_in
         waiting = run.waiting
         if waits_in_line and not is_place_recorded:
-            answer = acquire(run, Place(waiting.place, waiting.served, due_in))
+            # Its arrival counts, because a later call may have been quicker in another process.
+            number = waiting.place or (run.delivery.number if will_be_parked else 0)
+            answer = acquire(run, Place(number, waiting.served, due_in))
             if answer.is_acquired:
                 return answer
             waiting = self._updated_waiting(answer)
@@ -508,9 +531,7 @@ class ConflictHandler:
             run.cancel_reservation()
         if isinstance(outcome, Fail):
             held = LockHeldError(f"{message} ({outcome.reason})", conflict.holder)
-            if not run.is_eager:
-                fail_downstream(run.task, held)
-            raise held
+            self._fail(held, may_retry=not isinstance(outcome, FailRepeat))
         if isinstance(outcome, AnswerRepeat):
             raise prepare_answer(
                 run.task, Answered(message), outcome.value, is_result_ignored=run.is_result_ignored
@@ -519,3 +540,14 @@ class ConflictHandler:
         raise prepare_skip(
             run.task, Skipped(message), error, is_result_ignored=run.is_result_ignored
         )
+
+    def _fail(self, error: LockHeldError, may_retry: bool) -> NoReturn:
+        """Fail the run and the tasks downstream of it, unless ``autoretry_for`` retries it."""
+        task = self._run.task
+        try:
+            if may_retry:
+                raise_or_retry(task, error)
+            raise error
+        except LockHeldError:
+            fail_downstream(task, error)
+            raise

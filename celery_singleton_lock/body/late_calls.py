@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from ..locking.keys import displaced_key, lock_of_call
+from ..locking.keys import displaced_key, lock_of_call, queued_key
 from ..locking.stores.base import Acquisition, Claimant, Place
 from ..messages.headers import read_reserved_keys
 from .run import Run
@@ -22,7 +22,8 @@ def may_take_reservation(run: Run, answer: Acquisition) -> bool:
     keys = read_reserved_keys(run.headers)
     if len(keys) != 1:
         return False  # with two, the caller has had no answer from the store
-    has_own_key = lock_of_call(keys[0]) == run.key
+    is_equal_and_newest = keys[0] == queued_key(run.key) and answer.is_same_call
+    has_own_key = lock_of_call(keys[0]) == run.key or is_equal_and_newest
     would_be_dropped = has_own_key and run.options.policy.drops_duplicates
     if keys[0] != run.key and not would_be_dropped:
         return False

@@ -11,13 +11,13 @@ from ..errors import KeyDerivationError, StoreError
 from ..escaping import get_logger
 from ..locking.keys import key_digest
 from ..locking.store_lease import StoreLease
-from ..locking.stores.base import is_same_call
-from ..messages.headers import FIRST_DIGEST, HEADER, PINNED_KEY, RESERVED
+from ..locking.stores.base import bare_digest
+from ..messages.headers import FIRST_DIGEST, HEADER, PINNED_KEY, RESERVED, TERMINATED
 from ..messages.timing import seconds_until
 from ..options.lock_options import LONGEST
 from ..publishing.calls import Call, make_call
 from ..publishing.in_tests import reserves_in_test
-from ..publishing.reservations import cancel_keys, reservation_headers, reserved_key
+from ..publishing.reservations import cancel_keys, reservation_headers
 from ..publishing.unsent import if_failed, if_held_back
 from .run import Run
 
@@ -55,7 +55,9 @@ def passing_headers_to_retry(run: Run, call: Call | None) -> Iterator[None]:
     After ``retry(throw=False)`` the body returns. If that counted as the success of its call, the
     retry would be skipped.
     """
-    headers = {name: run.headers[name] for name in run.headers.keys() - {HEADER, FIRST_DIGEST}}
+    headers = {
+        name: run.headers[name] for name in run.headers.keys() - {HEADER, FIRST_DIGEST, TERMINATED}
+    }
     window = run.window
     has_same_lock = call is None or run.named_key.endswith(call.key) or call.is_key_pinned
     if window and has_same_lock:
@@ -76,7 +78,7 @@ def keeping_for_retry(
     """While a retry is published, keep this run's lock or reservation for it.
 
     With ``lock_on_retry="hold"`` the lock is kept for the countdown and one ttl more. A later retry
-    waits for it like any run. With a deduplicating ``lock_scope``, it is reserved for
+    waits for it like any run. With ``"one_in_total"``, it is reserved for
     longer. If no retry is published, all of that is undone.
 
     Args:
@@ -104,7 +106,10 @@ def keeping_for_retry(
             stack.enter_context(if_failed(partial(_keep_lock, run, 0.0)))
         # The message names the key kept for it, so that a worker which drops it can release that.
         can_reserve = not run.is_eager or reserves_in_test(run.task.app, options)
-        if call.is_to_be_reserved and can_reserve:
+        # Under "one_queued_one_running", a retry covers no new call. That would inherit its delay,
+        # and have fewer attempts left.
+        covers_calls = call.is_to_be_reserved and options.lock_scope == "one_in_total"
+        if covers_calls and can_reserve:
             keys = _reserve(run, call, seconds)
             undo = partial(_undo_reservation, run, keys)
             stack.enter_context(run.with_headers(reservation_headers(keys)))
@@ -139,14 +144,14 @@ def _keep_lock(run: Run, seconds: float) -> None:
 def _reserve(run: Run, call: Call, seconds: float) -> list[str]:
     """Reserve a key for the retry, due in ``seconds``. Returns the keys that may be kept for it."""
     options = call.options
-    lock_key = run.locks.address.key_prefix + call.key
-    key = reserved_key(options, lock_key)
+    key = run.locks.address.key_prefix + call.key
     claimant = call.claimant(run.id, run.is_result_ignored, run.may_expire)
-    queued = call.queued(lock_key, claimant)
+    queued = call.queued(key, claimant)
     # A lock that the run keeps names the call of this attempt, so a retry with other arguments
     # needs its own key too.
     keeps_lock = options.reserves_lock_for_retry and key == run.key and run.own_lease.is_held
-    is_same = is_same_call(claimant.call, run.own_lease.request.claimant.call)
+    digest = bare_digest(claimant.call)
+    is_same = digest != "" and digest == bare_digest(run.own_lease.request.claimant.call)
     lock_covers_retry = is_same or queued.yields_to_any
     if keeps_lock and lock_covers_retry:
         return [key]

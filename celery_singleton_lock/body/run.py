@@ -35,6 +35,7 @@ from ..messages.headers import (
     HEADER,
     NEVER,
     OWN,
+    PAUSED,
     RESERVED,
     Waiting,
     read_reserved_keys,
@@ -343,6 +344,7 @@ class Run:
         keys = read_reserved_keys(self.headers)
         del self.headers[RESERVED]
         self.headers.pop(ALSO_RESERVED, None)
+        self.headers.pop(PAUSED, None)
         return keys
 
     def cancel_reservation(self) -> None:

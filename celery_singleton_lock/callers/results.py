@@ -46,8 +46,8 @@ class SingletonResult(CeleryResult):
 
     Attributes:
         is_duplicate: Whether the call was not sent because it duplicates an earlier one. This
-            object is then the result of that earlier call. For an eager call: whether it was
-            skipped.
+            object is then the result of that earlier call, or has a ``DuplicateTaskError`` if that
+            is another task or has other arguments. For an eager call: whether it was skipped.
         holder: For a duplicate, describes the earlier call.
     """
 

@@ -29,7 +29,6 @@ from ..messages.headers import (
     read_callers_key,
     read_generation,
 )
-from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Policy, Requeue, Skip
 from ..options.registry import Feature
 from ..publishing.calls import Call
@@ -45,15 +44,6 @@ class Rerun(Feature, Policy, PublishHooks, RunHooks):
     name = "rerun"
     key_kinds: tuple[str, ...] = ("newest",)
     latest_wins = True
-
-    def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
-        if task_class.acks_late and task_class.reject_on_worker_lost:
-            return []
-        return [
-            f"Task {options.task_name} has on_conflict={self.name!r}, so its newest call must "
-            "run, but that call is lost if its worker crashes. Set acks_late=True and "
-            "reject_on_worker_lost=True so that the broker redelivers it"
-        ]
 
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
         headers.setdefault(GENERATION, time.time_ns() // 1000)  # a retry has its first attempt's

@@ -291,7 +291,7 @@ def policy_name(on_conflict: OnConflict, conflict: Conflict) -> str:
     return name
 
 
-def decide(policy: Policy, conflict: Conflict, is_late_duplicate: bool = False) -> Outcome:
+def decide(policy: Policy, conflict: Conflict, is_covered: bool = False) -> Outcome:
     """What happens to the run under that policy.
 
     In these cases, the run is requeued although the policy would skip or fail it:
@@ -300,7 +300,7 @@ def decide(policy: Policy, conflict: Conflict, is_late_duplicate: bool = False) 
     - An operator has paused the lock.
     - The run is a retry or a redelivered copy.
     - The run was requeued before, and the policy drops duplicates. But not with
-      ``is_late_duplicate``: only an outage has delayed the run, and the holder does its work.
+      ``is_covered``: only an outage has delayed the run, and the holder does its work.
 
     ``expires`` bounds that waiting, and ``lock_wait_timeout`` does not. A run that cannot be
     requeued waits in its slot. Under "rerun", a call that a newer one has overtaken is always
@@ -312,9 +312,7 @@ def decide(policy: Policy, conflict: Conflict, is_late_duplicate: bool = False) 
     if conflict.is_with_itself or waits_for_pause:
         return _how_to_wait(conflict, Requeue(conflict.delay))
     outcome = policy.decide(conflict)
-    is_too_late_to_drop = (
-        policy.drops_duplicates and conflict.was_let_in_before and not is_late_duplicate
-    )
+    is_too_late_to_drop = policy.drops_duplicates and conflict.was_let_in_before and not is_covered
     must_run = conflict.was_under_way or is_too_late_to_drop
     if must_run and isinstance(outcome, (Skip, Fail)):
         outcome = Requeue(conflict.delay)

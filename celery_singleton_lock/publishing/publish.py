@@ -7,11 +7,12 @@ from typing import Any
 
 from ..locking.canonical import are_plain
 from ..messages.delivery import new_message_id
+from ..messages.headers import TERMINATED
 from ..options.lock_options import LockOptions
 from ..options.names import DEDUPLICATING_SCOPES
 from .calls import Call
 from .reservations import can_reserve, follows_revoked, never_skipped, reserve_and_send
-from .revoked import has_just_revoked
+from .revoked import has_just_revoked, has_just_terminated_by_stamp, just_terminated
 from .unsent import can_deduplicate
 
 #: Options that only a member of a canvas has. If it were not published, the canvas would hang.
@@ -62,9 +63,11 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
     def send_with_id(**more: Any) -> Any:
         return send(**with_message_id({**message, **more}))
 
+    if call.options.may_drop_calls and (terminated := just_terminated()):
+        message = {**message, "headers": {**(message.get("headers") or {}), TERMINATED: terminated}}
     if not call.is_to_be_reserved:
         return send_with_id()
-    if is_always_published(message):
+    if is_always_published(message) or has_just_terminated_by_stamp():
         if has_just_revoked() and follows_revoked(task, call):
             message = never_skipped(message)
         return send_with_id()
@@ -80,6 +83,8 @@ def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     """
     if options.lock_scope in DEDUPLICATING_SCOPES or options.hooks(PublishHooks):
         return False  # the caller itself uses the key
+    if has_just_revoked():
+        return False  # publish() may have to pass that on
     if options.effective_lock_args is not None or options.lock_headers:
         return False
     if type(args) not in (tuple, list) or type(kwargs) is not dict:
@@ -106,6 +111,7 @@ def is_always_published(message: Mapping[str, Any]) -> bool:
     - A member of a canvas: without it, the canvas would hang.
     - A call with links: they would be lost.
     - A call whose caller names the task id, and so wants that run.
+    - A call with stamps. It can be revoked by those, and then its duplicates would be lost too.
 
     Args:
         message: The options of ``apply_async``, ``task_id``, ``link`` and ``link_error`` included.
@@ -113,4 +119,4 @@ def is_always_published(message: Mapping[str, Any]) -> bool:
     for name in _CANVAS_OPTIONS:
         if message.get(name) is not None:
             return True
-    return bool(message.get("task_id") or message.get("link") or message.get("link_error"))
+    return any(map(message.get, ("task_id", "link", "link_error", "stamped_headers")))

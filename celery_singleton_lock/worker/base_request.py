@@ -7,6 +7,7 @@ it only as a :class:`BaseRequest`, so that no import runs in a circle.
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any
@@ -49,6 +50,8 @@ class BaseRequest(ReportingRequest):
     has_left_pool = False
     #: Whether the run was requeued from its slot without its lock.
     was_refused = False
+    #: The last call of another task that has come to this worker before it, for the same lock.
+    other_task_call: weakref.ref[BaseRequest] | None = None
 
     _owner_token: str
     #: Celery's consumer; ``None`` outside a worker.

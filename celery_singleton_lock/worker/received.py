@@ -16,6 +16,8 @@ from .base_request import BaseRequest
 #: Task id → the last request with that id, for as long as Celery refers to it.
 #: Not a WeakValueDictionary, whose Python code would run twice for each message.
 _received: dict[str, weakref.ref[BaseRequest]] = {}
+#: Lock key → the last new call for that lock, likewise.
+_last_of_lock: dict[str, weakref.ref[BaseRequest]] = {}
 #: The requests that have gone to the pool. Celery's own sets forget one that has survived
 #: ``terminate`` or a lost connection, and cannot be read while the threads of a pool change them.
 _in_pool: set[weakref.ref[BaseRequest]] = set()
@@ -26,6 +28,22 @@ def note_received(request: BaseRequest) -> None:
     if isinstance(request.id, str):
         # If a later request replaces this reference, its callback is never called.
         _received[request.id] = weakref.ref(request, partial(_received.pop, request.id))
+
+
+def note_new_call(request: BaseRequest, key: str) -> None:
+    """Pass on to a new call whether one of another task has come here before it, for its lock.
+
+    Two processes may start both at once, and skip the second before the first is in line.
+    """
+    reference = _last_of_lock.get(key)
+    last = reference() if reference else None
+    _last_of_lock[key] = weakref.ref(request, partial(_last_of_lock.pop, key))
+    if last is None:
+        return
+    request.other_task_call = reference if last.name != request.name else last.other_task_call
+    other = request.other_task_call() if request.other_task_call else None
+    if other and not other.has_left_pool:
+        request.change_delivery(other_task_number=other.delivery.number)
 
 
 def note_in_pool(request: BaseRequest) -> None:

@@ -396,13 +396,8 @@ class Overflow:
 
 def has_waiting_tasks(app: Any) -> bool:
     """Whether the runs of any task of the app may form a long line."""
-    for task in app.tasks.values():
-        options = _task_options(task)
-        if options is None:
-            continue
-        if options.on_conflict == "wait" or callable(options.on_conflict):
-            return True
-    return False
+    all_options = map(_task_options, app.tasks.values())
+    return any(options and options.forms_long_lines for options in all_options)
 
 
 def _task_options(task: Any) -> LockOptions | None:

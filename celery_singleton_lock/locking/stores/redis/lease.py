@@ -189,6 +189,10 @@ class RedisLease(RedisServer):
                 values["unfit_holder"] = queued.unfit_holder
             if queued.unfit_twin:  # likewise for the equal call under its own key
                 values["unfit_twin"] = queued.unfit_twin
+            if queued.yields_only_to_newest:
+                values["newest_only"] = "1"
+            if queued.arrival_us is not None:
+                values["own_arrival_us"] = queued.arrival_us
             if queued.window:
                 keys.append(queued.window.key)
                 values |= _window_values(queued.window)
@@ -238,7 +242,14 @@ class RedisLease(RedisServer):
         return bool(answer)
 
     def restore(
-        self, key: str, owner_token: str, ttl: float, holder: Holder, epoch: str, server: str = ""
+        self,
+        key: str,
+        owner_token: str,
+        ttl: float,
+        holder: Holder,
+        epoch: str,
+        server: str = "",
+        call: str = "",
     ) -> str | None:
         """Re-create a lock that the store has lost although its run is still running.
 
@@ -253,7 +264,7 @@ class RedisLease(RedisServer):
 
         ``holder`` and ``epoch`` are what ``acquire`` has returned, or the last ``restore``. The
         lock keeps its fencing token, and later ones are higher. ``server`` is what
-        :meth:`server_of` returned when the lock was last confirmed.
+        :meth:`server_of` returned when the lock was last confirmed. ``call`` is ``Claimant.call``.
 
         Returns:
             The store's epoch now; ``None`` if the lock was not restored.
@@ -273,6 +284,7 @@ class RedisLease(RedisServer):
                 own_since_us=round(holder.since * 1_000_000),
                 own_fencing_token=holder.fencing_token,
                 has_moved=1 if has_moved else 0,
+                own_call=call,
             )
         except StoreError as error:
             if is_wrong_type(error.__cause__):

@@ -74,6 +74,8 @@ def parse_refusal(answer: str, place: Place | None = None) -> Acquisition:
         is_paused=holder.state == "paused",
         pause=_pause(**pause) if run and pause else None,
         is_first=refusal.get("is_first", False),
+        is_silent=refusal.get("is_silent", False),
+        has_newer_call=refusal.get("has_newer_call", False),
     )
 
 
@@ -92,13 +94,14 @@ def parse_reservation(answer: str, keys: Sequence[str]) -> Reservation:
     return Reservation(
         is_reserved == b"1",
         holder,
-        is_running=is_running == b"1",
+        is_running=is_running != b"0",
         is_same_call=is_same_call == b"1",
         is_over=is_over == b"1",
         is_stored=UNSTORED not in call,
         is_sure=UNSURE not in call,
         kept_since=int(kept_us) / 1_000_000,
         key=keys[int(which)],
+        is_silent=is_running == b"2",
     )
 
 

@@ -17,19 +17,23 @@
 -- ARGV  [own_due_us]     with a record: when the call is due
 -- ARGV  [window_us]      the length of its window
 -- ARGV  [covers_older]   1 if a success also covers the calls that were due before it started
+-- ARGV  [newest_only]    1 to refuse only for the newest call of the lock. own_key is the lock's
+--                        queued key then, which is taken from any call that is no reason to refuse
+-- ARGV  [own_arrival_us] if the call is in a worker, and waits for the lock: when it came there
 -- Returns  words with spaces between them, because a client reads a table more slowly. The holder
 --          is the run that has succeeded, or has the lock or the reservation now:
 --            1     the key that the answer is about: 0 for lock, 1 for own_key, 2 for record
 --            2     1 if it is reserved for the asking run, else 0
 --            3-5   the holder's pid, since in µs, and fencing token
---            6     1 if the holder has taken the lock
+--            6     1 if the holder has taken the lock; 2 if it has also stopped renewing it
 --            7     1 if the holder is the same call
 --            8     1 if the holder's last run has ended, and the key is only kept for some time
 --            9     since when the lock is kept for a run in its queue, in µs, or 0
 --            10-11 the lengths in bytes of the holder's task id and worker
 --            12    the holder's task id, worker and call, joined
 
--- USES  replication same_call state kept successes
+-- USES  replication same_call state kept successes silent
+-- CONST LOST_AFTER_US
 
 -- It reads fewer fields than read_entry(), as each takes time.
 local function read_briefly(key)
@@ -55,11 +59,14 @@ local function refuse(entry, holder)
   force_replication()
   local is_running = entry.state == "held" or entry.state == "guard"
   return table.concat({key_number(entry.key), "0",
-    holder.pid, holder.since_us, holder.fencing_token, is_running and "1" or "0",
+    holder.pid, holder.since_us, holder.fencing_token,
+    is_silent(entry) and "2" or is_running and "1" or "0",
     is_same_call(holder.call, own_call) and "1" or "0", entry.kept_for == "time" and "1" or "0",
     kept_since(entry) or "0", #holder.task_id, #holder.worker,
     holder.task_id .. holder.worker .. (holder.call or "")}, " ")
 end
+
+local twin_id = own_key and redis.call("HGET", own_key, "task_id")
 
 -- Whether the run that has the lock, or gets it next, is a reason to refuse.
 local function yields_to(holder)
@@ -67,14 +74,16 @@ local function yields_to(holder)
     return true
   elseif holder.task_id == "" or holder.task_id == unfit_holder then
     return false
+  elseif own_arrival_us or (newest_only and twin_id) then
+    return false  -- a worker asks, which has looked at the holder already; or the twin is newer
   end
   return yields_to_any or is_same_call(holder.call, own_call)
 end
 
 -- A run that has one of the keys asks again, because its reply was lost. It gets the same key.
-local twin_id = own_key and redis.call("HGET", own_key, "task_id")
 local entry = read_briefly(twin_id == own_task_id and own_key or lock)
 local is_ours = entry.state == "kept" and entry.task_id == own_task_id
+  and not (own_arrival_us and entry.key == lock)
 local is_taken = entry.state ~= "free" and not is_ours
 
 -- A success comes first, because a repeat that is queued would only be skipped.
@@ -87,11 +96,29 @@ if record and not is_ours then
 end
 
 -- The fast path refuses a duplicate.
-if is_taken and yields_to(entry) then
+local is_duplicate = is_taken and yields_to(entry)
+if is_duplicate and not (newest_only and redis.call("EXISTS", line, line .. ":queue") > 0) then
   return refuse(entry, entry)
 end
 
--- USES  clock ttl line hand_over
+-- USES  clock ttl line hand_over newest_call
+if is_duplicate and not newest_call().has_newer_call(entry) then
+  return refuse(entry, entry)
+end
+
+-- Whether the call that has the queued key does the asking call's work, and is still the newest.
+local function is_newest(twin)
+  if twin_id == unfit_twin or not is_same_call(twin.call, own_call) then
+    return false
+  end
+  -- A worker has written the key for a call that it was about to put in line.
+  local should_be_in_line = own_arrival_us and now_in_us() - twin.since_us > LOST_AFTER_US
+  if should_be_in_line and not newest_call().last_in_line() then
+    return false
+  end
+  return not newest_call().is_other_call_in_line(twin.since_us)
+end
+
 local place, is_anybody_queued
 if entry.state == "free" then
   place, is_anybody_queued = next_in_line()
@@ -101,7 +128,7 @@ if place then
     hand_over(place, is_anybody_queued)
     wake_heirs()
   end
-  if yields_to(place) then
+  if yields_to(place) and not (newest_only and newest_call().has_newer_call(entry)) then
     place.since_us = string.format("%.0f", place.number + head_start(place.owner_token))
     place.fencing_token = "0"
     return refuse(entry, place)
@@ -109,10 +136,23 @@ if place then
   is_taken = true
 end
 
+local function grant_answer(key, since_us, fencing_token)
+  return table.concat({key_number(key), "1", own_pid, since_us, fencing_token, "0 1 0 0",
+    #own_task_id, #own_worker, own_task_id .. own_worker}, " ")
+end
+
 if not is_ours then
+  local twin = twin_id and read_briefly(own_key)
   local can_pass_twin = leaves_free or not is_taken  -- by taking its key, or the lock
-  if twin_id and not (twin_id == unfit_twin and can_pass_twin) then
-    local twin = read_briefly(own_key)
+  if twin and newest_only then
+    if is_newest(twin) then
+      return refuse(twin, twin)
+    elseif own_arrival_us and tonumber(own_arrival_us) < tonumber(twin.since_us) then
+      force_replication()
+      return grant_answer(own_key, own_arrival_us, "0")  -- the twin came later, and keeps the key
+    end
+    is_taken = true  -- with the lock, the call would overtake the twin
+  elseif twin and not (twin_id == unfit_twin and can_pass_twin) then
     return refuse(twin, twin)
   end
   if is_taken or leaves_free then
@@ -120,12 +160,10 @@ if not is_ours then
   elseif is_anybody_queued then
     count_served()
   end
-  entry.since_us = string.format("%.0f", now_in_us())
+  entry.since_us = own_arrival_us or string.format("%.0f", now_in_us())
   entry.fencing_token = "0"
 end
 redis.call("HSET", entry.key, "owner_token", "", "heir", "",
   "task_id", own_task_id, "worker", own_worker, "pid", own_pid, "call", own_call,
   "since_us", entry.since_us, "fencing_token", entry.fencing_token, "hold_ms", keep_ms)
-return set_ttl(entry.key, keep_ms) or table.concat({key_number(entry.key), "1",
-  own_pid, entry.since_us, entry.fencing_token, "0 1 0 0",
-  #own_task_id, #own_worker, own_task_id .. own_worker}, " ")
+return set_ttl(entry.key, keep_ms) or grant_answer(entry.key, entry.since_us, entry.fencing_token)

@@ -19,9 +19,10 @@
 -- <line>:roll-call            string: exists during a roll call; see rousing.lua
 --
 -- A worker's main process that has parked runs for the lock has one place for all of them, under
--- its own name in place of an owner token. The place has three more fields:
+-- its own name in place of an owner token. The place has these further fields:
 --
 -- runs     the first of the runs, each with number, owner_token, task_id and call
+-- last     the last of them, unless that is in runs
 -- waiting  how many runs wait there
 -- calls    the list in which the process learns which run the lock was handed to
 --
