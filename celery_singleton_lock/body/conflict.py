@@ -128,6 +128,8 @@ class ConflictHandler:
             answer = take_reservation(run, answer)
         answer = self._free_revoked_reservation(answer)
         answer = self._wait_for_finished_holder(answer)
+        if run.options.policy.drops_duplicates and not answer.is_acquired:
+            self._cover = find_cover(run, answer)  # before the run counts as one that has waited
         while not answer.is_acquired:  # more than once if the run cannot be requeued
             answer = self._apply_policy(answer)
 
@@ -187,9 +189,10 @@ class ConflictHandler:
         policy = run.options.policy if answer.is_paused else self._policy
         if not policy.drops_duplicates:
             return
-        if self._cover is None:
+        if self._cover is None:  # a callable has chosen the policy
             self._cover = find_cover(run, answer)
         if self._cover.waiting_call:
+            self._policy = policy
             self.end_as_duplicate_of(self._cover.waiting_call)
         # Under "skip" and "fail", a run that was let in before waits without a timeout (R5).
         waits_in_any_case = conflict.was_let_in_before and not run.options.has_default_policy

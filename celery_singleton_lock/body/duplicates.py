@@ -18,9 +18,10 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from ..callers.result_backend import result_readers
 from ..errors import Holder
 from ..internals import eager_next_steps
-from ..locking.keys import first_call_key, lock_of_call, queued_key
+from ..locking.keys import lock_of_call
 from ..locking.stores.base import Acquisition, Reservation
 from ..locking.stores.calls import QueuedCall
 from ..messages.headers import (
@@ -87,9 +88,11 @@ def _may_have_ended_in_outage(run: Run, answer: Acquisition) -> bool:
     """Whether the holder may have finished during the outage, and could not release its lock."""
     if is_about_to_release(run, answer):
         return True
-    if answer.is_kept:
-        return False  # it has released the lock
-    # Only a renewal after the start of the outage shows that it still runs.
+    can_read_results = result_readers(type(run.task), run.task.app) == "all"
+    has_readable_result = can_read_results and not run.is_result_ignored
+    if answer.is_kept or has_readable_result:
+        return False  # it has released the lock, or its result would have been found above
+    # Without a result, only a renewal after the start of the outage shows that it still runs.
     renewed_at = time.time() - (run.options.lock_ttl - answer.look_in)
     return renewed_at < (Waiting.from_headers(run.headers).away_since or 0.0)
 
@@ -119,14 +122,14 @@ def _is_revoked(run: Run, other: Holder, is_running: bool) -> bool:
 
 def _equal_waiting_call(run: Run, pause_left: float = 0.0) -> Holder | None:
     """The waiting call that covers the run. If there is none, the run becomes that call."""
-    key = _key_for_waiting(run)
+    queued = _as_queued(run)
+    key = queued.own_key
     reserved = read_reserved_keys(run.headers)  # has this key too if the caller got no answer
     if run.is_eager or not key:
         return None
     if reserved and key not in reserved:
         return None  # its own reservation has kept equal calls from being published
     seconds = _reservation_ttl(run, pause_left)
-    queued = _as_queued(run, key)
     while not (answer := _reserve(run, queued, seconds)).is_reserved:
         if _will_run(run, answer, pause_left) and not _is_overtaken(run, answer.holder):
             return None if run.must_not_be_skipped else replace(answer.holder, state="reserved")
@@ -138,27 +141,16 @@ def _equal_waiting_call(run: Run, pause_left: float = 0.0) -> Holder | None:
     return None
 
 
-def _key_for_waiting(run: Run) -> str:
-    """The key that the run reserves while it waits; empty if its call cannot be compared."""
-    if run.options.has_default_policy:
-        return queued_key(run.key)
-    digest = run.options.call_digest(run.args, run.kwargs)
-    return digest and first_call_key(run.key, digest)
-
-
 def _reservation_ttl(run: Run, pause_left: float) -> float:
     expires_in = seconds_to_expiry(run.task, {"expires": run.expires})
     return min(pause_left + run.options.lock_reservation_ttl, expires_in, LONGEST)
 
 
-def _as_queued(run: Run, key: str) -> QueuedCall:
-    """How the run asks for that key: in any case, and not for the lock."""
-    return QueuedCall(
-        key,
-        yields_only_to_newest=run.options.has_default_policy,
-        arrival_us=_arrival_us(run),
-        leaves_lock_free=True,
-    )
+def _as_queued(run: Run) -> QueuedCall:
+    """How the run asks for the key that it reserves while it waits."""
+    call = run.own_lease.request.claimant.call
+    queued = QueuedCall.of(run.key, call, run.options.has_default_policy)
+    return replace(queued, arrival_us=_arrival_us(run), leaves_lock_free=True)
 
 
 def _arrival_us(run: Run) -> int:
@@ -212,5 +204,5 @@ def find_successor(run: Run) -> Holder | None:
         return None
     if is_own_key:
         return first
-    is_other_call = _reserve(run, _as_queued(run, key), _reservation_ttl(run, 0.0)).is_reserved
+    is_other_call = _reserve(run, _as_queued(run), _reservation_ttl(run, 0.0)).is_reserved
     return None if is_other_call else first

@@ -262,7 +262,13 @@ UPDATE, RESERVED = (
 HOLDER = Holder("a", "b", 1, 2.0, 3)
 FLOW = Workflow(KEY, "flow-a", "shop.buy", "a", 3, 2_000_000, 60.0, 60.0, generation=1)
 WINDOW = Window("singleton:{7}:succeeded:1:report:42:c1", 1, 2, True, 60.0)
-QUEUED_CALL = QueuedCall("singleton:{7}:first:1:report:42:c1", unfit_twin="a", window=WINDOW)
+QUEUED_CALL = QueuedCall(
+    "singleton:{7}:queued:1:report:42",
+    former_key="singleton:{7}:first:1:report:42:c1",
+    arrival_us=1,
+    window=WINDOW,
+)
+PARKED_RUN = ParkedRun(1, "a", "task")
 #: Script → a question for which the store has to give it all that its header names.
 ASKED = {
     redis_store.lease.ACQUIRE: lambda store: store.acquire(
@@ -281,7 +287,7 @@ ASKED = {
     redis_store.lease.FIND_SUCCESS: lambda store: store.find_success(WINDOW),
     redis_store.checks.AGREE: lambda store: store.agree([KEY]),
     redis_store.line.PARK: lambda store: store.park(
-        [Parked(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")], may_doze=True, has_no_slot=True)]
+        [Parked(KEY, "m", "w", 7, [PARKED_RUN], last=PARKED_RUN)]
     ),
     redis_store.line.DOZE: lambda store: store.doze(KEY, "a", 60.0),
     redis_store.line.DOZE_ON: lambda store: store.doze_on("m", {KEY: Doze(LONGEST_DOZE)}),

@@ -16,7 +16,7 @@ from support.store_commands import COMMANDS
 #: Kind of key → the options of a task that needs it.
 KINDS = {
     **{kind: {} for kind in ("1", "check", "fencing", "line", "calls", "done", "first", "starts")},
-    "queued": {"lock_scope": "one_queued_one_running"},
+    "queued": {},
     "displaced": {"lock_scope": "one_in_total"},
     "succeeded": {"lock_duplicate_window": 60},
     "newest": {"on_conflict": "rerun"},

@@ -23,6 +23,7 @@ CALL = "gig", "Bob's"
 UNIQUE = {"lock_scope": "one_in_total", "on_conflict": "skip"}
 ORDER = {"lock_idempotency_key": "order"}
 TASKS = {
+    "default": {"lock_scope": "one_in_total", "on_conflict": None, "lock_args": None},
     "unique": UNIQUE,
     "strict": {**UNIQUE, "on_conflict": "fail"},
     "callable": {**UNIQUE, "on_conflict": lambda _: "skip"},
@@ -112,7 +113,8 @@ def test_the_next_call_runs_and_covers_its_own_duplicates(box_office, revoke, na
         office.script = [lambda task: task.retry(countdown=600)]
         office.run()
     office.take()
-    if name != "strict":
+    covers_nothing = (name, where) == ("one ahead", "waiting for its retry")
+    if name != "strict" and not covers_nothing:
         assert office.buy.delay(*CALL).is_duplicate
     office.ran.clear()
 

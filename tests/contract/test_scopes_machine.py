@@ -222,8 +222,7 @@ class ScopeMachine(RuleBasedStateMachine):
         assert [delivery.task_id for delivery in published] == [run.task_id]
         self.queue += published
         self._reserve_retry(run, countdown + RESERVATION_TTL)
-        has_own_key = not self.is_lifetime and self._is_kept_for(self.own, run.task_id)
-        assert published[0].has_own_key if has_own_key else published[0].is_reserved
+        assert published[0].is_reserved is self.is_lifetime
         if is_thrown:
             self.runs.remove(run)
             self._release_logged(run)
@@ -346,9 +345,13 @@ class ScopeMachine(RuleBasedStateMachine):
             self.own = None
 
     def _is_leaving(self):
-        """Whether the lock is had by a run whose result is there: then a call counts (R5)."""
+        """Whether the lock's holder is silent, or its result is there: then a call counts (R5)."""
         has_begun = self.is_lifetime and self.lock is not None and self.lock.run is not None
-        return has_begun and self.fleet.has_body_ended(self.lock.task_id)
+        return has_begun and (self._is_silent() or self.fleet.has_body_ended(self.lock.task_id))
+
+    def _is_silent(self):
+        has_begun = self.lock is not None and self.lock.run is not None
+        return has_begun and self.lock.until < self.fleet.now + LOCK_TTL
 
     def _is_a_duplicate(self, result, published):
         assert published == []
@@ -375,15 +378,8 @@ class ScopeMachine(RuleBasedStateMachine):
             self.waiting = slot
 
     def _reserve_retry(self, run, ticks):
-        if self.is_lifetime:
-            if self._has_lock(run):
-                self.lock.kept_for = ticks
-        elif self._is_kept_for(self.own, run.task_id):
-            self.own.until = self.fleet.now + ticks
-        elif self.waiting is None or self.waiting.task_id == run.task_id:
-            self._reserve(run.task_id, ticks)
-        elif self.own is None:
-            self.own = Slot(run.task_id, self.fleet.now + ticks)
+        if self.is_lifetime and self._has_lock(run):
+            self.lock.kept_for = ticks
 
     def _take_lock(self, run):
         self.lock = Slot(run.task_id, self.fleet.now + LOCK_TTL, run)
@@ -395,7 +391,13 @@ class ScopeMachine(RuleBasedStateMachine):
     def _refused(self, delivery, published):
         task_id = delivery.task_id
         is_with_itself = self.lock is not None and self.lock.task_id == task_id
-        if self.is_lifetime and not delivery.is_promised and not is_with_itself:
+        may_be_skipped = self.is_lifetime and not delivery.is_promised and not is_with_itself
+        if may_be_skipped and self._is_silent() and published:
+            if not delivery.is_reserved:  # it covers the equal calls now
+                life = min(RESERVATION_TTL, (delivery.expires_at or math.inf) - self.fleet.now)
+                self.own = Slot(task_id, self.fleet.now + life)
+        elif may_be_skipped:
+            assert not self._is_silent() or self.own.task_id != task_id
             assert published == []
             assert self.fleet.is_finished(task_id)
             self._free_own_key(delivery)
@@ -503,6 +505,7 @@ def test_a_run_that_died_with_its_success_stored_leaves_no_reservation(fleet, is
     assert not fleet.publish().is_duplicate
 
 
+@pytest.mark.parametrize("fleet", [LIFETIME], indirect=True)
 def test_a_copy_of_a_run_that_has_succeeded_leaves_the_reservation_of_its_retry(fleet):
     machine = ScopeMachine(fleet)
     machine.publish_what_somebody_waits_for()

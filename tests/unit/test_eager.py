@@ -241,8 +241,9 @@ def test_a_lock_whose_release_is_never_retried_keeps_calls_out_for_its_ttl_and_n
     assert task.delay("anvil").get() == "anvil"
     store.is_down = False
 
+    app.conf.singleton_longest_wait = 0
     clock.advance(task.lock_ttl - 1)
-    assert task.delay("anvil").state == states.REVOKED
+    assert isinstance(task.delay("anvil").result, LockHeldError)
     clock.advance(2)
     assert task.delay("anvil").state == states.SUCCESS
 

@@ -265,7 +265,7 @@ def test_an_eager_call_and_protocol_1_have_the_same_key(site):
     site.app.conf.task_protocol = 1
     del site.app.amqp
     task = site.task()
-    another_holds(site.app, key_of(task, "busy"))
+    another_holds(site.app, key_of(task, "busy"), task._singleton_options.call_digest((7,), {}))
 
     states = [task.apply((7,), headers={"tenant": name}).state for name in ("busy", "acme")]
     send(task, "acme")

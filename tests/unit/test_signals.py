@@ -246,7 +246,7 @@ def test_no_log_line_of_an_eager_run_mentions_a_worker_or_a_queue(
 ):
     """An eager run has neither."""
     app.conf.task_always_eager = True
-    skipping = Buyer(app)
+    skipping = Buyer(app, on_conflict="skip")
     held(skipping.key)
     skipping.task.delay()
     waiting = app.task(base=SingletonTask, name="wait", on_conflict="wait", shared=False)(buy)

@@ -212,6 +212,7 @@ class Fleet:
             reject_on_worker_lost=True,
             max_retries=None,
             lock_scope=scope,
+            on_conflict="skip" if scope == "one_in_total" else "wait",
             lock_ttl=LOCK_TTL * TICK,
             lock_reservation_ttl=RESERVATION_TTL * TICK,
         )(_body)

@@ -13,16 +13,16 @@ from support.waiting import wait_until
 THEM = Claimant("theirs", "celery@there", 7)
 
 
-def another_holds(app: Any, key: str) -> None:
-    """Have it take this lock of the app."""
-    request = LockRequest(key, "theirs", 600.0, THEM)
+def another_holds(app: Any, key: str, call: str = "") -> None:
+    """Have it take this lock of the app. ``call`` is the digest of its call."""
+    request = LockRequest(key, "theirs", 600.0, THEM._replace(call=call))
     assert AppLocks.of(app).store.acquire(request).is_acquired
 
 
 def another_runs(task: Any, *args: Any) -> str:
-    """Have it take the lock of this call. Returns the key."""
+    """Have it take the lock of this call, as an equal call. Returns the key."""
     key: str = task._singleton_options.key("singleton:", args, {})
-    another_holds(task.app, key)
+    another_holds(task.app, key, task._singleton_options.call_digest(args, {}))
     return key
 
 

@@ -369,8 +369,3 @@ def test_lock_debounce_requires_lock_args_and_the_error_suggests_a_working_line(
 def test_invalid_debounce_times_are_refused(app, options, text):
     with pytest.raises(ConfigurationError, match=text):
         bound(app, lock_args="doc_id", **options)
-
-
-def test_the_warning_about_early_acknowledgement_names_lock_debounce(app):
-    with pytest.warns(UserWarning, match="has lock_debounce, so its newest call must run"):
-        bound(app, lock_args="doc_id", lock_debounce=5, acks_late=False)

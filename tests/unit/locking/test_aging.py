@@ -77,7 +77,7 @@ STAYS = {
     r"(burst|called|waiting|backlogs|revoked)\b.*": "so do the messages that a worker has",
     r"running line:L:flow:.* expiry|.*:flow:.*:running .*": "its step would have renewed it",
     r".*:flow:.*:seen message of .*": "a running step may have yet to report that one",
-    r".* (fencing_token|epoch|restored)|.*:flow:last value": "a fencing token is no time",
+    r".* (fencing_token|epoch|restored|ttl)|.*:flow:last value": "a fencing token is no time",
     r".* next since_us": "it is compared with numbers in line",
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
@@ -41,6 +42,9 @@ RENEW_SEAT = load_script("renew_seat")
 RESERVE = load_script("reserve")
 RESTORE = load_script("restore")
 
+#: How many locks one script renews at most. That takes Redis about a millisecond.
+RENEWED_AT_ONCE = 200
+
 
 class RedisLease(RedisServer):
     """The methods for runs that hold a lock, or are to hold it."""
@@ -65,22 +69,35 @@ class RedisLease(RedisServer):
     def renew_many(self, claims: Sequence[Claim]) -> list[bool]:
         """Reset the remaining life of each lock to its ttl, in one pipelined round trip.
 
+        If one is not renewed, that may take a second round trip.
+
         Returns:
             One answer per claim, in order: False if the lock has expired or another run holds it.
             A lock is never re-created: a lost lease stays lost.
         """
-        if not claims:
-            return []
+        batches = _renewal_batches(claims)
+        renewed = self._renew_batches(batches)
+        # A script of several locks may fail for the sake of one. Or it may miss one that a cluster
+        # has just moved, because it names only the first as its key.
+        in_doubt = [claim for batch in batches if len(batch) > 1 for claim in batch]
+        renewed |= self._renew_batches([[claim] for claim in in_doubt if claim not in renewed])
+        return [claim in renewed for claim in claims]
+
+    def _renew_batches(self, batches: Sequence[Sequence[Claim]]) -> set[Claim]:
+        """Run a script for each batch, in one round trip. Returns the claims that are renewed."""
         calls = []
-        for key, owner_token, ttl in claims:
-            script = RENEW_SEAT if terms_in(owner_token).seats else RENEW
-            values: dict[str, Value] = {"own_token": owner_token, "ttl_ms": to_ms(ttl)}
-            calls.append(self._client.script_call(script, key, values))
+        for batch in batches:
+            script = RENEW_SEAT if terms_in(batch[0].owner_token).seats else RENEW
+            packed = json.dumps([(key, owner_token, to_ms(ttl)) for key, owner_token, ttl in batch])
+            calls.append(self._client.script_call(script, batch[0].key, {"claims": packed}))
 
-        def renew_all() -> list[bool]:
-            return [_is_renewed(answer) for answer in self._connections.run_many(calls)]
+        def renew_all() -> set[Claim]:
+            renewed: set[Claim] = set()
+            for batch, answer in zip(batches, self._connections.run_many(calls), strict=True):
+                renewed.update(_renewed_in(batch, answer))
+            return renewed
 
-        return self._client.ask(renew_all)
+        return self._client.ask(renew_all) if calls else set()
 
     def renew(self, key: str, owner_token: str, ttl: float) -> bool:
         """Reset a lock's remaining life to ``ttl``. False if it is not this owner's any more."""
@@ -179,7 +196,12 @@ class RedisLease(RedisServer):
         }
         keys = ["", ""]  # the reply names a key by its index here; empty if there is only one
         if queued and queued.own_key:
-            keys = [key, queued.own_key]
+            keys = [
+                key,
+                queued.own_key,
+                queued.window.key if queued.window else "",
+                queued.former_key,
+            ]
             values["own_key"] = queued.own_key
             if queued.yields_to_any:  # even a call with other arguments makes it a duplicate
                 values["yields_to_any"] = "1"
@@ -191,10 +213,11 @@ class RedisLease(RedisServer):
                 values["unfit_twin"] = queued.unfit_twin
             if queued.yields_only_to_newest:
                 values["newest_only"] = "1"
+            if queued.former_key:
+                values["former_key"] = queued.former_key
             if queued.arrival_us is not None:
                 values["own_arrival_us"] = queued.arrival_us
             if queued.window:
-                keys.append(queued.window.key)
                 values |= _window_values(queued.window)
         return parse_reservation(self._client.run(RESERVE, key, **values), keys)
 
@@ -367,9 +390,22 @@ def _success_values(window: Window, run: Holder) -> dict[str, Value]:
     }
 
 
-def _is_renewed(answer: Any) -> bool:
-    if is_wrong_type(answer):
-        return False  # this lease is lost, but the others of the same trip are renewed
-    if isinstance(answer, Exception):
-        raise answer
-    return bool(answer)
+def _renewal_batches(claims: Sequence[Claim]) -> list[list[Claim]]:
+    """The claims that one script can renew: the locks of one bucket, or the seats of one lock."""
+    together = defaultdict(list)
+    for claim in claims:
+        is_seat = terms_in(claim.owner_token).seats
+        together[claim.key if is_seat else claim.key.partition("}")[0]].append(claim)
+    return [
+        group[first : first + RENEWED_AT_ONCE]
+        for group in together.values()
+        for first in range(0, len(group), RENEWED_AT_ONCE)
+    ]
+
+
+def _renewed_in(batch: Sequence[Claim], answer: Any) -> list[Claim]:
+    if not isinstance(answer, Exception):
+        return [claim for claim, digit in zip(batch, answer, strict=True) if digit == "1"]
+    if len(batch) > 1 or is_wrong_type(answer):
+        return []  # only one lease may be lost, so the others of the same trip are renewed
+    raise answer

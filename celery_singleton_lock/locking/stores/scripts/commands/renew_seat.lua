@@ -1,19 +1,25 @@
--- Set a seat's remaining life back to the ttl if the caller still owns it. Never creates a seat.
+-- Set the remaining life of a lock's seats back to their ttl if the caller still owns them. Never
+-- creates a seat.
 --
--- KEYS  lock       lock key
--- KEYS  line       the lock's line
--- ARGV  own_token  owner token
--- ARGV  ttl_ms     ttl in ms
--- Returns  1 renewed, 0 not ours any more (expired, or released by an operator)
+-- KEYS  lock    lock key
+-- KEYS  line    the lock's line
+-- ARGV  claims  JSON: a list of [lock key, owner token, ttl in ms]
+-- Returns  a digit for each: 1 renewed, 0 not ours any more (expired, or released by an operator)
 --
--- USES  replication renewal seats guard
+-- USES  clock renewal seats guard
 
-local seat = seats().entry_key(own_token)
-if seat == lock or redis.call("HGET", seat, "owner_token") ~= own_token then
-  force_replication()
-  return 0
+local has_guard, now_ms = seats().has_guard(), now_in_us() / 1000
+local by_expiry = seats().indexes()
+local answers = renew_each(function(_, owner_token, ms)
+  local seat = seats().seat_key(owner_token)
+  local its_token, task_id = unpack(redis.call("HMGET", seat, "owner_token", "task_id"))
+  if not (has_guard and its_token == owner_token and redis.call("ZSCORE", by_expiry, seat)) then
+    return false
+  end
+  seats().index_expiry(seat, task_id, now_ms, renew(seat, owner_token, ms))
+  return true
+end)
+if string.find(answers, "1", 1, true) then
+  guard().settle()
 end
-renew(seat, own_token, ttl_ms)
-seats().index(seat)
-guard().settle()
-return 1
+return answers

@@ -5,6 +5,7 @@
 -- KEYS  line             the lock's line
 -- KEYS  [own_key]        the call's own key
 -- KEYS  [record]         the call's successes
+-- KEYS  [former_key]     with newest_only: where earlier releases have reserved the call
 -- ARGV  own_task_id      task id of the run
 -- ARGV  own_worker       host of the publisher
 -- ARGV  own_pid          pid of the publisher
@@ -22,7 +23,8 @@
 -- ARGV  [own_arrival_us] if the call is in a worker, and waits for the lock: when it came there
 -- Returns  words with spaces between them, because a client reads a table more slowly. The holder
 --          is the run that has succeeded, or has the lock or the reservation now:
---            1     the key that the answer is about: 0 for lock, 1 for own_key, 2 for record
+--            1     the key that the answer is about: 0 for lock, 1 for own_key, 2 for record,
+--                  3 for former_key
 --            2     1 if it is reserved for the asking run, else 0
 --            3-5   the holder's pid, since in µs, and fencing token
 --            6     1 if the holder has taken the lock; 2 if it has also stopped renewing it
@@ -52,7 +54,7 @@ local function key_number(key)
   if key == lock then
     return "0"
   end
-  return key == own_key and "1" or "2"
+  return key == own_key and "1" or key == record and "2" or "3"
 end
 
 local function refuse(entry, holder)
@@ -108,7 +110,7 @@ end
 
 -- Whether the call that has the queued key does the asking call's work, and is still the newest.
 local function is_newest(twin)
-  if twin_id == unfit_twin or not is_same_call(twin.call, own_call) then
+  if twin.task_id == unfit_twin or not is_same_call(twin.call, own_call) then
     return false
   end
   -- A worker has written the key for a call that it was about to put in line.
@@ -143,6 +145,11 @@ end
 
 if not is_ours then
   local twin = twin_id and read_briefly(own_key)
+  if former_key and not twin and redis.call("EXISTS", former_key) == 1 then
+    twin = read_briefly(former_key)
+    -- Some releases have the call's digest only in the key.
+    twin.call = string.match(twin.call, "^[-~]*") .. string.match(former_key, "%x+$")
+  end
   local can_pass_twin = leaves_free or not is_taken  -- by taking its key, or the lock
   if twin and newest_only then
     if is_newest(twin) then
