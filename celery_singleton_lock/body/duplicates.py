@@ -154,13 +154,13 @@ def _as_queued(run: Run) -> QueuedCall:
 
 
 def _arrival_us(run: Run) -> int:
-    """When the call has come for its lock, by the store's clock."""
+    """When the call has come for its lock, by the store's clock; 0 for now."""
     delivery = run.delivery
     if run.waiting.place:
         return run.waiting.place
     if RESERVED in run.headers and delivery.published_at:  # delay() has reserved a key back then
         return round((delivery.published_at + run.locks.clock_ahead) * 1_000_000)
-    return delivery.number or round((time.time() + run.locks.clock_ahead) * 1_000_000)
+    return delivery.number
 
 
 def _reserve(run: Run, queued: QueuedCall, seconds: float) -> Reservation:

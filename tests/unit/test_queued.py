@@ -106,3 +106,45 @@ def test_the_window_counts_from_the_first_attempt_of_a_call_that_backs_off(app):
 
     let_time_pass(app, 400)
     assert charge.delay().state == "RETRY"
+
+
+REVOKES = {
+    "its result": lambda app, first, duplicate: first.revoke(),
+    "the result of a duplicate": lambda app, first, duplicate: duplicate.revoke(),
+    "the app": lambda app, first, duplicate: app.control.revoke(first.id),
+}
+
+
+@pytest.mark.parametrize("how", REVOKES)
+@pytest.mark.parametrize("scope", ["one_in_total", "one_queued_one_running"])
+def test_a_revoked_call_does_not_run_and_the_next_one_does(app, scope, how):
+    buy = new_task(app, lock_scope=scope)
+
+    with queued(app):
+        first = buy.delay(1)
+        REVOKES[how](app, first, buy.delay(1))
+        second = buy.delay(1)
+
+    assert (first.state, second.get(), buy.ran) == ("REVOKED", 1, [1])
+
+
+def test_a_debounced_call_does_not_give_way_to_a_revoked_one(app):
+    buy = new_task(app, on_conflict=None, lock_debounce=5)
+    buy.delay(1)
+
+    buy.delay(2).revoke()
+    let_time_pass(app, 10)
+
+    assert buy.ran == [1]
+
+
+def test_a_call_that_is_dropped_for_a_different_one_gets_an_error(app):
+    buy = new_task(app, lock_scope="one_in_total", on_conflict="skip")
+
+    with queued(app):
+        first = buy.delay(1)
+        second = buy.delay(2)
+
+    assert_duplicate(second, of=first)
+    with pytest.raises(LockHeldError):
+        second.get()

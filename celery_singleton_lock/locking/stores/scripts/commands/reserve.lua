@@ -20,7 +20,8 @@
 -- ARGV  [covers_older]   1 if a success also covers the calls that were due before it started
 -- ARGV  [newest_only]    1 to refuse only for the newest call of the lock. own_key is the lock's
 --                        queued key then, which is taken from any call that is no reason to refuse
--- ARGV  [own_arrival_us] if the call is in a worker, and waits for the lock: when it came there
+-- ARGV  [own_arrival_us] if the call is in a worker, and waits for the lock: when it came there, or
+--                        0 for now
 -- Returns  words with spaces between them, because a client reads a table more slowly. The holder
 --          is the run that has succeeded, or has the lock or the reservation now:
 --            1     the key that the answer is about: 0 for lock, 1 for own_key, 2 for record,
@@ -144,6 +145,7 @@ local function grant_answer(key, since_us, fencing_token)
 end
 
 if not is_ours then
+  local since_us = own_arrival_us ~= "0" and own_arrival_us or string.format("%.0f", now_in_us())
   local twin = twin_id and read_briefly(own_key)
   if former_key and not twin and redis.call("EXISTS", former_key) == 1 then
     twin = read_briefly(former_key)
@@ -154,9 +156,9 @@ if not is_ours then
   if twin and newest_only then
     if is_newest(twin) then
       return refuse(twin, twin)
-    elseif own_arrival_us and tonumber(own_arrival_us) < tonumber(twin.since_us) then
+    elseif own_arrival_us and tonumber(since_us) < tonumber(twin.since_us) then
       force_replication()
-      return grant_answer(own_key, own_arrival_us, "0")  -- the twin came later, and keeps the key
+      return grant_answer(own_key, since_us, "0")  -- the twin came later, and keeps the key
     end
     is_taken = true  -- with the lock, the call would overtake the twin
   elseif twin and not (twin_id == unfit_twin and can_pass_twin) then
@@ -167,7 +169,7 @@ if not is_ours then
   elseif is_anybody_queued then
     count_served()
   end
-  entry.since_us = own_arrival_us or string.format("%.0f", now_in_us())
+  entry.since_us = since_us
   entry.fencing_token = "0"
 end
 redis.call("HSET", entry.key, "owner_token", "", "heir", "",
