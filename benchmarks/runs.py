@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import redis
 
+from celery_singleton_lock.testing import held
 from fleet import Fleet, FleetError
 
 from . import contenders
@@ -152,9 +153,9 @@ def _publish_trips(contender: Any, locks: redis.Redis, times: int = 50) -> float
 
 
 def _skip_trips(ours: Any, servers: Servers, times: int = 50) -> float:
-    """Round trips of a run that is skipped, while we hold its lock."""
+    """Round trips of a run that is skipped, while an equal call seems to be running."""
     call = (time.monotonic_ns(), SKU)
-    with ours.noop.lock(*call):
+    with held(ours.noop.lock(*call)):
         asked = reads(servers.locks)
         for _ in range(times):
             ours.noop.delay(*call)

@@ -37,9 +37,7 @@ with_limit = locked(name="with_limit", lock_limit=AT_ONCE)(work)
 in_shards = locked(name="in_shards", lock_args="shard")(work)
 with_rate = locked(name="with_rate", lock_rate=f"{PER_SECOND}/s", lock_limit=math.inf)(work)
 spaced = {hold: locked(name=f"{hold}s", lock_min_hold_from_start=hold)(work) for hold in HOLDS}
-debounced = locked(
-    name="debounced", on_conflict="debounce", acks_late=True, reject_on_worker_lost=True
-)(work)
+debounced = locked(name="debounced", on_conflict="debounce")(work)
 
 
 @app.task(bind=True, shared=False, max_retries=None)

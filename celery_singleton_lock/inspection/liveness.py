@@ -32,7 +32,8 @@ UNKNOWN = "unknown"  # nobody can be asked
 RENEWS = "renews"
 #: The run held its lock when that was read, and has released it since.
 ENDED = "ended"
-#: A lock is renewed after a third of its ttl. If less than this part is left, a renewal was missed.
+#: A holder counts as dead if less than this part of its ttl is left. That is later than calls stop
+#: being dropped for it, because a holder of 0.6 renews only after a third of its ttl.
 LEAST_TTL_LEFT = 0.55
 #: Seconds between two looks at a lock whose worker does not answer.
 POLL_INTERVAL = 0.5

@@ -12,7 +12,7 @@ from .threads import Threads, to_the_end
 class Lease(ABC):
     """Your claim on a lock. It is renewed in the background until it is released.
 
-    If this process is frozen for longer than two thirds of the TTL, another task can acquire the
+    If this process is frozen for longer than the TTL less two seconds, another task can acquire the
     lock before ``is_lost`` becomes true. To protect your data from that, store ``fencing_token``
     with it. A lease cannot be pickled, so give a process pool only that number.
     """

@@ -294,7 +294,7 @@ def forgets(scene: Scene) -> Outcome:
     with RedisServer() as server, Scene(scene.recipe, server, scene.name) as own:
         first, second = own.buyer(), own.buyer()
         first.acquire()
-        first.pause()  # or it would put its lock back, within a third of the ttl
+        first.pause()  # or it would put its lock back at its next renewal
         server.restart()
         number = second.do(attrgetter("number")) if second.acquire() else 0
         first.resume()

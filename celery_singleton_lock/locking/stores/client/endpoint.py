@@ -17,8 +17,8 @@ from .sentinel import PrimaryBySentinel
 from .url_hints import address_advice, check_tls
 from .urls import CLUSTER, SENTINEL, RedisAddress
 
-#: Seconds until a command, or a connection attempt, counts as not answered. This is well below a
-#: third of the default ttl, so a failed renewal can be repeated in time.
+#: Seconds until a command, or a connection attempt, counts as not answered. This is well below the
+#: default ttl, so a failed renewal can be repeated in time.
 COMMAND_TIMEOUT = 2.0
 
 #: Seconds that each Sentinel has to answer. It can be short, because there are others to ask.
