@@ -74,13 +74,7 @@ def call_api(self, url):
         raise
 
 
-@app.task(
-    base=SingletonTask,
-    lock_args="doc_id",
-    lock_debounce=5,
-    acks_late=True,
-    reject_on_worker_lost=True,
-)
+@app.task(base=SingletonTask, lock_args="doc_id", lock_debounce=5)
 def reindex(doc_id, text):
     return f"indexed {text}"
 
@@ -106,8 +100,6 @@ def summarise(branches):
     base=SingletonTask,
     lock_args="environment",  # or a deploy of another version would have its own lock
     on_conflict="interrupt",
-    acks_late=True,
-    reject_on_worker_lost=True,
 )
 def deploy(environment, version, servers=10):
     try:
