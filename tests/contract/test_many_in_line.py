@@ -90,7 +90,7 @@ def observed():
             first.release()
             turns = queuer.turns(processes)
             called = calls(tap.client) - before
-    round_trips = Counter(command.words[0].lower() for command in tap.commands)
+    round_trips = Counter(command.words[0].lower() for command in tap.without_renewals())
     return Observed(turns, round_trips, called)
 
 

@@ -21,7 +21,7 @@ from celery_singleton_lock import SingletonTask
 app = Celery("shop")
 app.conf.update(task_always_eager=True, singleton_store_url="memory://")
 
-@app.task(base=SingletonTask)
+@app.task(base=SingletonTask, on_conflict="skip")
 def report(): ...
 
 report.delay()

@@ -70,7 +70,7 @@ def test_a_worker_stays_in_line_with_few_round_trips(
         time.sleep(LONGEST_DOZE + 1)
     seconds = time.monotonic() - began
 
-    scripts = [command for command in tap.commands if command.words[0] == "EVALSHA"]
+    scripts = [command for command in tap.without_renewals() if command.words[0] == "EVALSHA"]
     assert 1 <= len(scripts) <= seconds / 2  # an alert process sends three times as many
     wait_until(lambda: [status.waiting for status in locks(our_app)] == [15], "all are in line")
     held.release()

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 from celery.exceptions import TimeLimitExceeded
 
-from celery_singleton_lock import LockHeldError, SingletonTask
+from celery_singleton_lock import DuplicateTaskError, LockHeldError, SingletonTask
 from support.apps.worker_app import open_gate
 from support.tasks import ported_tasks
 from support.tasks.ported_tasks import (
@@ -40,7 +40,7 @@ def delay(worker):
 EXAMPLES = {
     "singleton: quick start": ("do_stuff(a, 2, x=3)", "do_stuff(a, 2, x=3)", "is the first"),
     "singleton: other arguments": ("do_stuff(a, 2, 3)", "do_stuff(b, 5, 6)", "runs"),
-    "singleton: unique_on": ("do_once_per_user(a, 1)", "do_once_per_user(a, 2)", "is the first"),
+    "singleton: unique_on": ("do_once_per_user(a, 1)", "do_once_per_user(a, 2)", "is dropped"),
     "singleton: another user": ("do_once_per_user(a, 1)", "do_once_per_user(b, 1)", "runs"),
     "singleton: raise_on_duplicate": ("do_something(a)", "do_something(a)", "raises"),
     "once: AlreadyQueued": ("slow_task(a)", "slow_task(a)", "raises"),
@@ -52,8 +52,8 @@ EXAMPLES = {
     "once: timeout": ("long_running_task(a)", "long_running_task(a)", "raises"),
     "once: Flask": ("example_task(a)", "example_task(a)", "raises"),
     "heimdall: unique": ("generate_report(a)", "generate_report(a)", "is the first"),
-    "heimdall: key": ("generate_report_alone(a)", "generate_report_alone(b)", "is the first"),
-    "heimdall: shared key": ("generate_invoice(a)", "generate_statement(a)", "is the first"),
+    "heimdall: key": ("generate_report_alone(a)", "generate_report_alone(b)", "is dropped"),
+    "heimdall: shared key": ("generate_invoice(a)", "generate_statement(a)", "is dropped"),
     "heimdall: raises": ("generate_report_or_raise(a)", "generate_report_or_raise(a)", "raises"),
 }
 
@@ -73,6 +73,11 @@ def test_a_second_call_ends_as_the_original_readme_describes(
         with pytest.raises(LockHeldError) as caught:
             eval(other, {}, names)
         assert caught.value.holder.task_id == first.id
+    elif outcome == "is dropped":  # in the original, it gets the result of a different call
+        dropped = eval(other, {}, names)
+        assert (dropped.is_duplicate, dropped.holder.task_id) == (True, first.id)
+        with pytest.raises(DuplicateTaskError):
+            dropped.get(timeout=DEADLINE)
     else:
         results.append(eval(other, {}, names))
         assert (results[1] == first) == results[1].is_duplicate == (outcome == "is the first")

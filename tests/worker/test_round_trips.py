@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock
+from celery_singleton_lock import DuplicateTaskError, SingletonTask
 from support.apps import worker_app
 from support.apps.worker_app import LOCK_KEYS, hold, hold_in_line, open_gate, run, run_in_line
 from support.asking import command
@@ -37,6 +37,8 @@ def warm_fleets(open_fleet):
             settings = {
                 "include": ["support.tasks.limit_tasks", "support.tasks.plan_tasks"],
                 "singleton_lock_ttl": 3600,
+                # Or a busy machine would decide how often a process reads the record of revokes.
+                "patched": {"publishing.revoked.READ_AGAIN_AFTER": 3600},
             }
             fleet = stack.enter_context(open_fleet(own_lock_server=True, **settings))
             fleet.start(pool=pool, concurrency=slots)
@@ -65,7 +67,7 @@ def fleet(warm_fleets, pool, new_log):
 
 
 def names(tap):
-    return [command.words[0] for command in tap.commands]
+    return [command.words[0] for command in tap.without_renewals()]
 
 
 @pytest.mark.parametrize(
@@ -135,10 +137,16 @@ def test_publishing_costs_no_round_trip(private_server):
     assert tap.commands == []
 
 
-@pytest.mark.parametrize("pool", ["prefork", *POOLS])
-def test_a_skipped_duplicate_costs_one_round_trip(fleet, history, label):
+def begin_storm(fleet, history, label):
+    """Start a holder. For its first duplicate, the worker also asks whether it was terminated."""
     fleet.publish(hold, label)
     history.wait_for_starts(label)
+    assert fleet.final_state(fleet.publish(hold, label)[0]) == "REVOKED"
+
+
+@pytest.mark.parametrize("pool", ["prefork", *POOLS])
+def test_a_skipped_duplicate_costs_one_round_trip(fleet, history, label):
+    begin_storm(fleet, history, label)
 
     with wiretap(fleet.lock_server) as tap:
         for _ in range(20):
@@ -150,11 +158,10 @@ def test_a_skipped_duplicate_costs_one_round_trip(fleet, history, label):
 
 
 @SLOW
-def test_hundreds_of_duplicates_at_once_cost_one_round_trip_each(fleet, label):
-    # Given a holder that waits for nothing, and whose lease needs no renewal meanwhile
-    holder = lock(fleet.app, hold._singleton_options.lock_name, label)
+def test_hundreds_of_duplicates_at_once_cost_one_round_trip_each(fleet, history, label):
+    begin_storm(fleet, history, label)
 
-    with holder, wiretap(fleet.lock_server) as tap:
+    with wiretap(fleet.lock_server) as tap:
         duplicates = fleet.send(hold, label, count=300)
         for result in duplicates:
             with pytest.raises(DuplicateTaskError):

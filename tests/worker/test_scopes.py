@@ -15,7 +15,6 @@ from kombu.exceptions import OperationalError
 from celery_singleton_lock import DuplicateTaskError, LockHeldError
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant
-from celery_singleton_lock.locking.stores.redis.lease import RENEW
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.publishing import revoked
 from celery_singleton_lock.publishing.reservations import reserved_key
@@ -143,21 +142,33 @@ def test_one_call_runs_one_waits_and_the_others_are_duplicates_of_the_waiting_on
 # retries and dead children -----------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("task", [retry_after_gate, retry_one_ahead])
 def test_a_call_between_two_attempts_of_a_retrying_task_is_a_duplicate(
-    worker, publish, history, label, is_free, task
+    worker, publish, history, label, is_free
 ):
-    first = publish(task)
+    first = publish(retry_after_gate)
     wait_until(lambda: first.state == states.RETRY, "it waits for its retry")
 
-    second = publish(task)
+    second = publish(retry_after_gate)
 
     assert second.is_duplicate
     assert second.holder.task_id == first.id
     pass_on(label, worker)
     assert second.get(timeout=DEADLINE) == label
     assert [run.retries for run in history.runs(label)] == [0, 1]
-    wait_until(is_free(task), "nothing is left")
+    wait_until(is_free(retry_after_gate), "nothing is left")
+
+
+def test_a_waiting_retry_is_not_the_one_queued_call(worker, publish, history, label, is_free):
+    first = publish(retry_one_ahead)
+    wait_until(lambda: first.state == states.RETRY, "it waits for its retry")
+
+    second = publish(retry_one_ahead)
+
+    assert not second.is_duplicate
+    pass_on(label, worker, count=2)
+    assert first.get(timeout=DEADLINE) == second.get(timeout=DEADLINE) == label
+    assert {run.task_id for run in history.runs(label)} == {first.id, second.id}
+    wait_until(is_free(retry_one_ahead), "nothing is left")
 
 
 def test_a_retry_that_does_not_end_the_body_keeps_the_reservation_after_the_body_ends(
@@ -483,10 +494,7 @@ def test_a_duplicate_costs_one_round_trip_and_leaves_no_message(
     with wiretap(server) as tap:
         duplicates = [task.apply_async((label,), **send) for _ in range(30)]
 
-    # The holder may renew meanwhile.
-    renewals = {command.port for command in tap.commands if RENEW.sha in command.words}
-    sent = [command.words[0] for command in tap.commands if command.port not in renewals]
-    assert sent == ["EVALSHA"] * 30
+    assert [command.words[0] for command in tap.without_renewals()] == ["EVALSHA"] * 30
     assert {result.id for result in duplicates} == {first.id}
     with app.connection_for_write() as connection:
         assert connection.default_channel.queue_declare(worker.worker_queue).message_count == 0

@@ -42,7 +42,7 @@ from celery_singleton_lock.app.locks import AppLocks
 
 app = Celery("shop", changes=SETTINGS)
 
-@app.task(base=SingletonTask, lock_name="stock", lock_args="sku")
+@app.task(base=SingletonTask, lock_name="stock", lock_args="sku", on_conflict="skip")
 def restock(sku):
     other = Celery("shop", set_as_current=False, changes={"singleton_store_url": "memory://"})
     with lock(app, "stock", sku, wait_timeout=1):

@@ -95,7 +95,7 @@ def django(self, label):
     return _hold(self, label)
 
 
-@app.task(bind=True, lock_name="worker_app.bound")
+@app.task(bind=True, lock_name="worker_app.bound", on_conflict="skip")
 def return_token(self, label):
     """Shares its locks with ``bound``."""
     return self.lease.fencing_token

@@ -9,6 +9,8 @@ from uuid import uuid4
 
 import redis
 
+from celery_singleton_lock.locking.stores.redis.lease import RENEW, RENEW_SEAT
+
 
 class Command(NamedTuple):
     """One command of a client; what a script calls is none.
@@ -32,6 +34,17 @@ class Wiretap(NamedTuple):
 
     commands: list[Command]
     client: redis.Redis
+
+    def without_renewals(self) -> list[Command]:
+        """The commands, less those that holders send every second, or need for that."""
+        shas = {RENEW.sha, RENEW_SEAT.sha}
+        ports = {port for port, words in self.commands if shas.intersection(words)}
+
+        def is_for_renewal(port: int, words: list[str]) -> bool:
+            is_other_script = words[0] == "EVALSHA" and words[1] not in shas
+            return port in ports and not is_other_script
+
+        return [command for command in self.commands if not is_for_renewal(*command)]
 
 
 @contextmanager
