@@ -10,8 +10,7 @@ import pytest
 import redis
 from celery import chain, chord, group, states
 
-from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
+from celery_singleton_lock import testing
 from support.apps.worker_app import note_error
 from support.asking import has_done_all
 from support.tables.conflicts import FAIL, JOIN, SKIP
@@ -68,13 +67,8 @@ class _Names(dict):
 @pytest.fixture
 def held(app, label):
     """The lock, held by a run that is the same call as a duplicate which joins it."""
-    options = SHARED[False]._singleton_options
-    key = options.key(AppLocks.of(app).address.key_prefix, (label, DUPLICATE, True), {})
-    call = options.call_fingerprint("", (label, DUPLICATE, True), {}, False)
-    store, claimant = AppLocks.of(app).store, Claimant(str(uuid4()), "test", 1, call)
-    assert store.acquire(LockRequest(key, label, LONGEST, claimant)).is_acquired
-    yield claimant
-    store.release(key, label)
+    with testing.held(SHARED[False].lock(label, DUPLICATE, True)) as holder:
+        yield holder
 
 
 #: Of redis-py 5.2. Collecting a result object gives up its subscription: if that happens while its
