@@ -4,13 +4,15 @@
 -- KEYS  lock             lock key
 -- KEYS  line             the lock's line
 -- KEYS  [own_key]        the call's own key
--- KEYS  [record]         the call's successes
 -- KEYS  [former_key]     with newest_only: where earlier releases have reserved the call
+-- KEYS  [record]         the call's successes
 -- ARGV  own_task_id      task id of the run
 -- ARGV  own_worker       host of the publisher
 -- ARGV  own_pid          pid of the publisher
 -- ARGV  own_call         digest of the run's call, or ""
 -- ARGV  keep_ms          ms that the reservation shall be kept
+-- ARGV  [newest_only]    1 to refuse only for the newest call of the lock. own_key is the lock's
+--                        queued key then, which is taken from any call that is no reason to refuse
 -- ARGV  [yields_to_any]  1 to refuse for any run that has the lock, and not only for an equal call
 -- ARGV  [leaves_free]    1 to reserve the call's own key even if the lock is free
 -- ARGV  [unfit_holder]   task id of a run that is no reason to refuse, if it has the lock
@@ -18,8 +20,6 @@
 -- ARGV  [own_due_us]     with a record: when the call is due
 -- ARGV  [window_us]      the length of its window
 -- ARGV  [covers_older]   1 if a success also covers the calls that were due before it started
--- ARGV  [newest_only]    1 to refuse only for the newest call of the lock. own_key is the lock's
---                        queued key then, which is taken from any call that is no reason to refuse
 -- ARGV  [own_arrival_us] if the call is in a worker, and waits for the lock: when it came there, or
 --                        0 for now
 -- Returns  words with spaces between them, because a client reads a table more slowly. The holder
