@@ -1,4 +1,4 @@
-"""A call is dropped only if another does all its work, and gets no other call's result (R5, R6).
+"""A call is dropped only if another does all its work, and gets no other call's result (R16).
 
 The store's clock stands still, so a holder falls silent only if a test lets time pass.
 """
