@@ -65,6 +65,7 @@ def paused_call(shop: Shop) -> None:
     locks(shop.app).pause(task.lock("gig").key, 3600)
     with shop.worker():
         task.apply_async(("gig",), task_id="the first")
+        shop.wait_for_key("*:queued:*")
         shop.wait_for_key("notes:refused:the first")
 
 
