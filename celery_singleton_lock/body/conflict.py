@@ -48,7 +48,6 @@ from .autoretry import raise_or_retry
 from .conflict_log import log_conflict
 from .duplicates import Cover, find_cover, is_holder_revoked
 from .finishing import is_about_to_release, may_release_soon, note_timeout
-from .late_calls import may_take_reservation, take_reservation
 from .requeue import requeue
 from .run import Run
 from .store_access import acquire, call_store, is_kept_for_min_hold, is_with_itself
@@ -124,9 +123,7 @@ class ConflictHandler:
             LockHeldError: The run fails, because its policy says so.
         """
         run = self._run
-        if may_take_reservation(run, answer):  # its own expired, and a newer queued call has one
-            answer = take_reservation(run, answer)
-        answer = self._free_revoked_reservation(answer)
+        answer = self._free_if_kept_for_revoked(answer)
         answer = self._wait_for_finished_holder(answer)
         if run.options.policy.drops_duplicates and not answer.is_acquired:
             self._cover = find_cover(run, answer)  # before the run counts as one that has waited
@@ -199,7 +196,7 @@ class ConflictHandler:
         if not (self._cover.is_holder or waits_in_any_case):
             self._policy = POLICIES["wait"]
 
-    def _free_revoked_reservation(self, answer: Acquisition) -> Acquisition:
+    def _free_if_kept_for_revoked(self, answer: Acquisition) -> Acquisition:
         """If the lock is kept for a call that has been revoked, free it and ask again.
 
         As a rule, ``delay()`` has seen to that. But it cannot while the store is down, and for a
@@ -505,7 +502,8 @@ class ConflictHandler:
     def _poll_delay(self, answer: Acquisition, delay: float) -> float:
         """Shorten the delay of a polling run, so that it tries again as soon as it may start."""
         may_start_in = answer.look_in + 0.001  # just after the rate or the lock's TTL allows it
-        if answer.is_rate_limited:
+        # A holder with the run's own task id may be a delivery whose worker has died.
+        if answer.is_rate_limited or is_with_itself(self._run, answer):
             return min(delay, max(SHORTEST_DELAY, may_start_in))
         options = self._run.options
         min_hold = options.lock_min_hold_from_start

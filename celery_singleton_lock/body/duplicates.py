@@ -2,7 +2,8 @@
 
 If the user has chosen "skip" or "fail", any holder covers a run. By default, only an equal call of
 the same task does, if it has the same follow-up and is the newest call of the lock. In neither case
-does a holder that is dead or revoked, or a pause.
+does a holder that is dead or revoked, or a pause. Nor does one that has overtaken a reserved call,
+whose callers have been told that it will run.
 
 A run that is not covered waits. It reserves a key first, as ``delay()`` does, so that it covers the
 equal calls after it. Otherwise a periodic task that was held up for ten ticks would run ten times
@@ -71,6 +72,8 @@ def find_cover(run: Run, answer: Acquisition) -> Cover:
 
 def _would_holder_cover(run: Run, answer: Acquisition) -> bool:
     """Whether the holder does the run's work, provided that it lives."""
+    if answer.came_first:
+        return False
     if run.waiting.is_only_delayed_by_outage:
         # Without the outage, the run might never have met a holder with other arguments.
         is_equal = answer.is_same_call and run.delivery.is_alone
@@ -122,20 +125,19 @@ def _is_revoked(run: Run, other: Holder, is_running: bool) -> bool:
 
 def _equal_waiting_call(run: Run, pause_left: float = 0.0) -> Holder | None:
     """The waiting call that covers the run. If there is none, the run becomes that call."""
-    queued = _as_queued(run)
-    key = queued.own_key
+    queued = _as_queued(run, pause_left)
+    key = queued.queued_key or queued.call_key
     reserved = read_reserved_keys(run.headers)  # has this key too if the caller got no answer
     if run.is_eager or not key:
         return None
     if reserved and key not in reserved:
         return None  # its own reservation has kept equal calls from being published
-    seconds = _reservation_ttl(run, pause_left)
-    while not (answer := _reserve(run, queued, seconds)).is_reserved:
+    while not (answer := _reserve(run, queued)).is_reserved:
         if _will_run(run, answer, pause_left) and not _is_overtaken(run, answer.holder):
             return None if run.must_not_be_skipped else replace(answer.holder, state="reserved")
         if not queued.rule_out(answer):
             return None  # a third call was quicker, and one run too many does no harm
-    run.headers[RESERVED] = key
+    run.headers[RESERVED] = answer.key
     if pause_left and not reserved:
         run.headers[PAUSED] = 1
     return None
@@ -143,14 +145,19 @@ def _equal_waiting_call(run: Run, pause_left: float = 0.0) -> Holder | None:
 
 def _reservation_ttl(run: Run, pause_left: float) -> float:
     expires_in = seconds_to_expiry(run.task, {"expires": run.expires})
-    return min(pause_left + run.options.lock_reservation_ttl, expires_in, LONGEST)
+    return min(pause_left + run.options.longest_in_queue, expires_in, LONGEST)
 
 
-def _as_queued(run: Run) -> QueuedCall:
+def _as_queued(run: Run, pause_left: float = 0.0) -> QueuedCall:
     """How the run asks for the key that it reserves while it waits."""
     call = run.own_lease.request.claimant.call
-    queued = QueuedCall.of(run.key, call, run.options.has_default_policy)
-    return replace(queued, arrival_us=_arrival_us(run), leaves_lock_free=True)
+    return replace(
+        QueuedCall.of(run.key, call, run.options.has_default_policy),
+        seconds=_reservation_ttl(run, pause_left),
+        patience=run.options.lock_reservation_ttl,
+        ignores_holder=True,
+        arrival_us=_arrival_us(run),
+    )
 
 
 def _arrival_us(run: Run) -> int:
@@ -163,9 +170,9 @@ def _arrival_us(run: Run) -> int:
     return delivery.number
 
 
-def _reserve(run: Run, queued: QueuedCall, seconds: float) -> Reservation:
+def _reserve(run: Run, queued: QueuedCall) -> Reservation:
     claimant = run.own_lease.request.claimant
-    return call_store(run, partial(run.locks.store.reserve, run.key, claimant, seconds, queued))
+    return call_store(run, partial(run.locks.store.reserve, run.key, claimant, queued))
 
 
 def _will_run(run: Run, waiting: Reservation, pause_left: float) -> bool:
@@ -204,5 +211,5 @@ def find_successor(run: Run) -> Holder | None:
         return None
     if is_own_key:
         return first
-    is_other_call = _reserve(run, _as_queued(run), _reservation_ttl(run, 0.0)).is_reserved
+    is_other_call = _reserve(run, _as_queued(run)).is_reserved
     return None if is_other_call else first

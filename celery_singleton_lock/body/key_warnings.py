@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..escaping import get_logger
-from ..locking.keys import lock_of_call, queued_key
+from ..locking.keys import is_reservation_of
 from ..messages.headers import read_callers_key, read_reserved_key
 from .run import Run
 
@@ -27,7 +27,7 @@ def warn_of_doubtful_key(run: Run) -> None:
         )
     reserved = read_reserved_key(run.headers) or run.key
     sent = read_callers_key(run.headers, options.lock_name, values) or run.named_key
-    is_own = reserved in (run.key, queued_key(run.key)) or lock_of_call(reserved) == run.key
+    is_own = reserved == run.key or is_reservation_of(reserved, run.key)
     is_same_key = is_own and run.named_key.endswith(sent)
     if not is_same_key and warned.is_new(f"different {name}"):
         logger.warning(

@@ -11,10 +11,15 @@ from ..errors import KeyDerivationError, StoreError
 from ..escaping import get_logger
 from ..locking.keys import key_digest
 from ..locking.store_lease import StoreLease
-from ..locking.stores.base import bare_digest
-from ..messages.headers import FIRST_DIGEST, HEADER, PINNED_KEY, RESERVED, TERMINATED
+from ..messages.headers import (
+    DEAD_WORKERS,
+    FIRST_ARGUMENTS,
+    FIRST_DIGEST,
+    HEADER,
+    PINNED_KEY,
+    TERMINATED,
+)
 from ..messages.timing import seconds_until
-from ..options.lock_options import LONGEST
 from ..publishing.calls import Call, make_call
 from ..publishing.in_tests import reserves_in_test
 from ..publishing.reservations import cancel_keys, reservation_headers
@@ -22,6 +27,8 @@ from ..publishing.unsent import if_failed, if_held_back
 from .run import Run
 
 logger = get_logger(__name__)
+
+_NOT_INHERITED = {HEADER, FIRST_DIGEST, FIRST_ARGUMENTS, TERMINATED, DEAD_WORKERS}
 
 
 def retry_call(run: Run, args: Any, kwargs: Any, headers: Any) -> Call | None:
@@ -55,13 +62,13 @@ def passing_headers_to_retry(run: Run, call: Call | None) -> Iterator[None]:
     After ``retry(throw=False)`` the body returns. If that counted as the success of its call, the
     retry would be skipped.
     """
-    headers = {
-        name: run.headers[name] for name in run.headers.keys() - {HEADER, FIRST_DIGEST, TERMINATED}
-    }
+    headers = {name: value for name, value in run.headers.items() if name not in _NOT_INHERITED}
     window = run.window
     has_same_lock = call is None or run.named_key.endswith(call.key) or call.is_key_pinned
     if window and has_same_lock:
         headers[FIRST_DIGEST] = key_digest(window.key)
+        if window.arguments:
+            headers[FIRST_ARGUMENTS] = window.arguments.partition(",")[0]
 
     def take_back() -> None:
         run.window = window
@@ -78,8 +85,8 @@ def keeping_for_retry(
     """While a retry is published, keep this run's lock or reservation for it.
 
     With ``lock_on_retry="hold"`` the lock is kept for the countdown and one ttl more. A later retry
-    waits for it like any run. With ``"one_in_total"``, it is reserved for
-    longer. If no retry is published, all of that is undone.
+    waits for it like any run. With ``"one_in_total"``, the lock is kept until the retry is overdue,
+    and the retry is reserved like a new call. If no retry is published, all of that is undone.
 
     Args:
         run: The run, which has a lock.
@@ -93,30 +100,26 @@ def keeping_for_retry(
         countdown = run.task.default_retry_delay
     seconds = seconds_until(run.task.app, eta, countdown)
     held_for = 0.0
-    if run.key.endswith(call.key):  # the retry needs the same lock; call.key has no prefix
-        if options.reserves_lock_for_retry and not run.is_eager:
-            held_for = seconds + options.lock_reservation_ttl
-        elif options.lock_on_retry == "hold":
-            held_for = seconds + options.lock_ttl
+    is_one_in_total = options.lock_scope == "one_in_total"
+    if options.lock_on_retry == "hold" and run.key.endswith(call.key):  # call.key has no prefix
+        held_for = seconds + (options.lock_reservation_ttl if is_one_in_total else options.lock_ttl)
     with ExitStack() as stack:
         if not _is_key_derivable(call, headers):
             stack.enter_context(run.with_headers({PINNED_KEY: call.key}))
         if held_for:
             _keep_lock(run, held_for)
             stack.enter_context(if_failed(partial(_keep_lock, run, 0.0)))
-        # The message names the key kept for it, so that a worker which drops it can release that.
+        # The message names the keys kept for it, so that a worker which drops it can release those.
+        keys = [run.key] if held_for and not run.is_eager else []
         can_reserve = not run.is_eager or reserves_in_test(run.task.app, options)
         # Under "one_queued_one_running", a retry covers no new call. That would inherit its delay,
         # and have fewer attempts left.
-        covers_calls = call.is_to_be_reserved and options.lock_scope == "one_in_total"
-        if covers_calls and can_reserve:
-            keys = _reserve(run, call, seconds)
+        if is_one_in_total and call.is_to_be_reserved and can_reserve:
+            keys = [*_reserve(run, call, seconds), *keys]
             undo = partial(_undo_reservation, run, keys)
-            stack.enter_context(run.with_headers(reservation_headers(keys)))
             stack.enter_context(if_failed(undo))
             stack.enter_context(if_held_back(run.task, run.id, undo))
-        elif held_for and not run.is_eager:
-            stack.enter_context(run.with_headers({RESERVED: run.key}))
+        stack.enter_context(run.with_headers(reservation_headers(keys)))
         yield
 
 
@@ -142,40 +145,26 @@ def _keep_lock(run: Run, seconds: float) -> None:
 
 
 def _reserve(run: Run, call: Call, seconds: float) -> list[str]:
-    """Reserve a key for the retry, due in ``seconds``. Returns the keys that may be kept for it."""
-    options = call.options
+    """Reserve the retry, which is due in ``seconds``. Returns the key, if it can have one."""
     key = run.locks.address.key_prefix + call.key
     claimant = call.claimant(run.id, run.is_result_ignored, run.may_expire)
-    queued = call.queued(key, claimant)
-    # A lock that the run keeps names the call of this attempt, so a retry with other arguments
-    # needs its own key too.
-    keeps_lock = options.reserves_lock_for_retry and key == run.key and run.own_lease.is_held
-    digest = bare_digest(claimant.call)
-    is_same = digest != "" and digest == bare_digest(run.own_lease.request.claimant.call)
-    lock_covers_retry = is_same or queued.yields_to_any
-    if keeps_lock and lock_covers_retry:
-        return [key]
-    kept = [key] if keeps_lock else []
-    possible_keys = queued.possible_keys(key)
-    if not possible_keys:
-        return kept
-    if key == run.key and run.own_lease.is_held:
-        queued.unfit_holder = run.id  # or the store would refuse the retry for this attempt
-    ttl = min(seconds + options.lock_reservation_ttl, LONGEST)
+    queued = call.queued(key, claimant, seconds, retries=run.retries + 1)
+    queued.ignores_holder = True  # a retry is never a duplicate
+    queued.has_no_rival = False  # so that the key is known even if the answer is lost
+    if run.window and queued.arguments and key == run.key:
+        first, _, _ = run.window.arguments.partition(",")
+        queued.arguments = f"{first},{queued.arguments}" if first else ""
+    if not queued.possible_keys:
+        return []
     try:
-        answer = run.locks.store.reserve(key, claimant, ttl, queued)
-        while not answer.is_reserved and queued.rule_out(answer):  # a retry is never a duplicate
-            answer = run.locks.store.reserve(key, claimant, ttl, queued)
+        answer = run.locks.store.reserve(key, claimant, queued)
+        if not answer.is_reserved and queued.rule_out(answer):
+            run.locks.store.reserve(key, claimant, queued)
     except StoreError as error:
         logger.warning(
-            "%s. Could not reserve the lock for the retry, so a duplicate may be published "
-            "before the retry runs",
-            error,
+            "%s. Could not reserve the retry, so a duplicate may be published before it runs", error
         )
-        return list(dict.fromkeys(kept + possible_keys))
-    if not (answer.is_reserved and answer.key):
-        return kept or possible_keys[:1]
-    return [answer.key, *kept]
+    return queued.possible_keys
 
 
 def _undo_reservation(run: Run, keys: list[str]) -> None:

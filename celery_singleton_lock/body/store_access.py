@@ -9,9 +9,9 @@ from typing import TypeVar
 
 from celery.exceptions import SoftTimeLimitExceeded
 
-from ..app.orphans import KeptLock, release_if_orphaned
-from ..callers.results import RedeliverLocally, Requeued, end_succeeded_copy
-from ..errors import Holder, StoreError
+from ..app.orphans import release_if_orphaned
+from ..callers.results import RedeliverLocally, Requeued, end_spare_copy, end_succeeded_copy
+from ..errors import StoreError
 from ..locking.stores.base import Acquisition, Place
 from ..locking.stores.constants import is_same_task_id
 from ..messages.headers import GENERATION
@@ -29,9 +29,9 @@ POLL_INTERVAL = 0.05
 class RepeatedCallError(Exception):
     """An equal call has succeeded within the run's window. ``start`` catches this, and ends it."""
 
-    def __init__(self, success: Holder) -> None:
+    def __init__(self, answer: Acquisition) -> None:
         super().__init__()
-        self.success = success
+        self.answer = answer
 
 
 def acquire(run: Run, place: Place | None = None, seconds: float | None = None) -> Acquisition:
@@ -40,21 +40,24 @@ def acquire(run: Run, place: Place | None = None, seconds: float | None = None) 
     With ``seconds``, first wait in line for up to that long; ``place`` is not used then.
 
     Raises:
-        Ignore: A copy of the message has succeeded, or the store is down and the run was requeued.
+        Ignore: Another message does the work, or the store is down and the run was requeued.
         RepeatedCallError: An equal call has succeeded.
     """
     lease = run.own_lease
     operation = partial(lease.acquire, place) if seconds is None else partial(lease.wait, seconds)
     answer = call_store(run, operation)
     if answer.is_done and answer.holder.state == "succeeded":
-        raise RepeatedCallError(answer.holder)
+        raise RepeatedCallError(answer)
+    if answer.is_spare:
+        run.pop_reserved_keys()  # and do not cancel them: they may be those of a retry by now
+        end_spare_copy(run.task)
     if answer.is_done:
         end_succeeded_copy(run.task)
     if answer.generation:  # its requeues and retries must not count as newer calls
         run.headers[GENERATION] = answer.generation
-    if answer.kept_since:  # a restarted Redis may still keep the lock for a finished run
-        kept = KeptLock(run.key, answer.holder, answer.kept_since, answer.is_stored)
-        if call_store(run, partial(release_if_orphaned, run.locks, run.task, run.options, kept)):
+    if answer.is_holder_queued:  # a restarted Redis may still keep the lock for a finished run
+        release = partial(release_if_orphaned, run.task, run.options, run.key, answer)
+        if call_store(run, release):
             return acquire(run, place, seconds)
     return _with_pause_first(run, answer) if answer.pause else answer
 

@@ -108,20 +108,6 @@ def _backend_timezone(task: Any) -> tzinfo:
     return cast(tzinfo, task.app.timezone)
 
 
-def run_id_with_snapshots(task: Any) -> str:
-    """The ``run_id`` (from INFO) of the result backend's Redis, if it runs without AOF.
-
-    A restart takes such a Redis back to a snapshot, and changes the id. Empty if the results are
-    not in a Redis, or if it has AOF on, or does not answer.
-    """
-    try:
-        info = task.backend.client.info()
-        return "" if info["aof_enabled"] else str(info["run_id"])
-    except Exception as error:  # noqa: BLE001 -- each backend has errors of its own
-        logger.debug("Could not ask the result backend whether it is a Redis with AOF: %s", error)
-        return ""
-
-
 def stored_outcome(task: Any, task_id: str) -> StoredOutcome:
     """What is stored about this run by now, which takes one read of the result backend."""
     try:

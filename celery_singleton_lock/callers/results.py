@@ -186,6 +186,18 @@ def end_succeeded_copy(task: Any) -> NoReturn:
     raise OwnIgnore("another delivery of this message has already succeeded")
 
 
+def end_spare_copy(task: Any) -> NoReturn:
+    """End the current run, because its call was sent more than once, and this message is too late.
+
+    Raises:
+        Ignore: Always. The other message has the same task id, and stores the result.
+    """
+    fields = {"task_name": task.name, "task_id": task.request.id}
+    line = "Task %s[%s] was sent more than once, and another of its messages has come first"
+    logger.info(line, *fields.values(), extra=fields)
+    raise OwnIgnore("another message of this call has come first")
+
+
 class Requeued(OwnIgnore):
     """Strictly private: notifies the worker's main process that this run was requeued."""
 

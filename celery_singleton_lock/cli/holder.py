@@ -52,7 +52,9 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
     that are not part of the lock key (see lock_args). For a field, pass its value, or name it
     as in order.sku=tv.
 
-    Exits with 1 if the lock is free.
+    If nobody holds the lock, a queued call that keeps duplicates out is shown instead.
+
+    Exits with 1 if the lock is free, and no such call is queued.
     """  # noqa: D301 - click wants that character
     app = ctx.obj.app
     call, status = find_call(ctx, task, typed["arguments"])

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from ..inspection import Locks
-from ..inspection.calls import first_queued_orders, reserved_calls
+from ..inspection.calls import first_queued_calls, reserved_calls
 from ..inspection.descriptions import age, describe_overrides, describe_task
 from ..inspection.layout import escaped, plural
 from ..inspection.liveness import BY_RENEWALS, RunStates, is_alive
@@ -130,7 +130,7 @@ def list_(
     if filters["state"] == "reserved":
         every += reserved_calls(app)
     elif filters["state"] is None:
-        every += first_queued_orders(app, every)
+        every += first_queued_calls(app, every)
     for pause in partly_paused:
         ctx.obj.error(escaped(describe_task(pause)))
     rows = list(_filtered(ctx, [one for status in every for one in status.per_holder()], **filters))

@@ -20,12 +20,12 @@ from ..inspection.descriptions import (
     SHOWN,
     describe_tenure,
     holder_name,
-    is_in_queue,
     short,
 )
 from ..inspection.layout import lines, remedy, singleton_command
 from ..inspection.snapshots import LockSnapshot, with_seats
 from ..locking.keys import (
+    is_queued_key,
     is_wildcard,
     lock_name_of,
     lock_of_call,
@@ -174,7 +174,7 @@ def _with_part(
     for status in held:
         name, digest = name_and_digest(status.key)
         has_name = not before or name in names
-        is_same_kind = is_in_queue(status.key) == before.startswith("queued:")
+        is_same_kind = is_queued_key(status.key) == before.startswith("queued:")
         is_short_form = has_name and is_same_kind and digest.startswith(begin)
         is_cut_key = status.key.startswith(text) and len(text) > len(status.key) - len(digest)
         is_abbreviation = is_short_form or is_cut_key
@@ -310,7 +310,7 @@ def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
             continue
         before = text[max(0, token.start() - longest) : token.start()]
         if not before.endswith(":"):
-            return not is_in_queue(status.key)
+            return not is_queued_key(status.key)
         before = before[:-1]
         for shown in {name, escape(name), escape(shorten(name))}:
             if before.endswith(shown) and _fits_key_start(
@@ -318,11 +318,11 @@ def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
             ):
                 return True
         last = re.split(r"[\s'\":]", before)[-1]  # perhaps the last part of a dotted name
-        if last and name.endswith(f".{last}") and not is_in_queue(status.key):
+        if last and name.endswith(f".{last}") and not is_queued_key(status.key):
             return True
         # A narrow terminal may have cut the name.
         _, is_cut, end = before.rpartition("\u2026" if "\u2026" in before else "...")
-        is_of_queue = is_in_queue(status.key) or "queued:" in before
+        is_of_queue = is_queued_key(status.key) or "queued:" in before
         if is_cut and end and escape(name).endswith(end) and not is_of_queue:
             return True
     return False
@@ -339,7 +339,7 @@ def _fits_key_start(before: str, key: str, prefix: str) -> bool:
     if in_key:
         its_prefix, rest = in_key.groups()
         return key.startswith(f"{prefix}{rest}") and its_prefix in ("", prefix)
-    if before.endswith("queued:") != is_in_queue(key):
+    if before.endswith("queued:") != is_queued_key(key):
         return False
     return not re.search(r"[\w.:-]$", before.removesuffix("queued:"))
 

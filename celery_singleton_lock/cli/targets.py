@@ -14,10 +14,11 @@ from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError, KeyDerivationError
 from ..escaping import escape, shorten
 from ..inspection import Locks
-from ..inspection.descriptions import describe_ownership, is_in_queue, short
+from ..inspection.calls import queued_calls
+from ..inspection.descriptions import describe_ownership, short
 from ..inspection.layout import lines, plural, remedy, singleton_command, with_details
 from ..inspection.snapshots import LockSnapshot, lock_snapshot
-from ..locking.keys import is_wildcard, lock_name_of
+from ..locking.keys import is_queued_key, is_wildcard, lock_name_of
 from ..manual_lock import Lock, lock
 from ..worker.startup_warnings import tasks_that_lock
 from .lookup import key_or_wildcard, matching_names, only_lock_name
@@ -57,7 +58,7 @@ def parse_target(ctx: click.Context, typed: str, arguments: Sequence[str] | None
     """The task or lock that the user has named. A command with ``arguments`` also takes a call."""
     key = None if arguments is None else _call_key(ctx, typed, arguments)
     key = key or key_or_wildcard(ctx.obj.app, typed)
-    if is_in_queue(key) and ctx.command.name != "resume":  # a program may have paused such a key
+    if is_queued_key(key) and ctx.command.name != "resume":  # a program may have paused such a key
         its_lock = short(key).removeprefix("queued:")
         fact = f"{short(key)} is the reservation of a queued call"
         raise click.UsageError(escape(f"{fact}. Pass its lock instead: {its_lock}"))
@@ -203,9 +204,13 @@ def _pick_call(ctx: click.Context, calls: Sequence[_Call]) -> tuple[_Call, LockS
     errors = []
     for call in calls:
         try:
-            found.append((call, lock_snapshot(Locks(call.app), _key(call))))
+            status = lock_snapshot(Locks(call.app), _key(call))
         except click.UsageError as error:
             errors.append(error)
+            continue
+        for queued in queued_calls(call.app, status)[:1]:  # it stands for the holder
+            status = status._replace(holder=queued.holder, seats=queued.seats)
+        found.append((call, status))
     if not found:
         raise errors[0]
     call, status = max(found, key=lambda pair: _likelihood(*pair))

@@ -20,6 +20,7 @@ from ..app.locks import AppLocks
 from ..errors import ConfigurationError
 from ..escaping import escape, shorten, strip_quotes
 from ..inspection import Locks
+from ..inspection.calls import first_queued_calls, queued_calls
 from ..inspection.descriptions import (
     describe_overrides,
     describe_pause,
@@ -27,7 +28,6 @@ from ..inspection.descriptions import (
     describe_task,
     describe_tenure,
     describe_waiting_count,
-    is_in_queue,
     seats_taken,
 )
 from ..inspection.layout import EscapedLines, lines, plural
@@ -49,7 +49,7 @@ from ..inspection.waits import describe_last
 from ..inspection.why.search import Search
 from ..inspection.why.task_ids import task_ids
 from ..inspection.why.wanted import WantedRun
-from ..locking.keys import is_wildcard, lock_told_by
+from ..locking.keys import is_queued_key, is_wildcard, lock_of_call, lock_told_by
 from ..options.names import add_namespace
 from ..worker.brokers.access import has_broker, is_broker_spared, spare_broker
 from ..worker.remote_command import why_no_remote_control
@@ -135,6 +135,7 @@ class Reports:
         Dead ones come first, then the silent and the paused ones. Within each, the oldest do.
         """
         found, partly_paused = all_locks(self._locks)
+        found += first_queued_calls(self._app, found)
         self.warnings += [lines(describe_task(task_pause)) for task_pause in partly_paused]
         states, arguments = self._ask_about_holders(found)
         words = [strip_quotes(word, strip_punctuation=True).casefold() for word in search.split()]
@@ -148,7 +149,11 @@ class Reports:
 
     def whole_key(self, shown: str) -> str:
         """The key in a link. A long one is shortened there, because web servers limit URLs."""
-        keys = (lock.key for lock in all_locks(self._locks)[0]) if "\u2026" in shown else ()
+        if "\u2026" not in shown:
+            return shown
+        found, _ = all_locks(self._locks)
+        found += first_queued_calls(self._app, found)
+        keys = (lock_of_call(lock.key) or lock.key for lock in found)
         return next((key for key in keys if shorten(key) == shown), shown)
 
     def lock(self, key: str) -> dict[str, list[Entry]] | None:
@@ -161,9 +166,14 @@ class Reports:
         sections = {
             "Tasks that take this lock": [Entry(lines(*(task.task_name for task in lock.tasks)))],
             "Holders": [] if is_wildcard(key) else list(self._holders(lock)),
+            "Queued": [
+                entry
+                for call in queued_calls(self._app, lock)[:MOST_LISTED]
+                for entry in self._holders(call)
+            ],
             "Waiting": [] if is_wildcard(key) else list(self._waiters(lock)),
             "Limits": [Entry(lines(*limits, *commands.for_limits(lock)))],
-            "Pause": [] if is_in_queue(key) else [Entry(lines(pause, commands.for_pause(lock)))],
+            "Pause": [] if is_queued_key(key) else [Entry(lines(pause, commands.for_pause(lock)))],
         }
         return {
             title: entries for title, entries in sections.items() if entries and entries[0].text
@@ -291,7 +301,8 @@ def _make_row(lock: LockSnapshot, states: RunStates, arguments: dict[str, str]) 
     its_arguments = arguments.get(shown.holder.task_id, "") if shown.holder else ""
     alive = {True: "yes", False: "no", None: ""}[is_alive(states.of(shown))]
     cells = *row_cells(shown, states), alive, "; ".join(details), its_arguments
-    return Row(lock.key, *map(escape, (*cells, row_colour(shown, states) or "plain")))
+    key = lock_of_call(lock.key) or lock.key  # a queued call is on the page of its lock
+    return Row(key, *map(escape, (*cells, row_colour(shown, states) or "plain")))
 
 
 def _searched_text(lock: LockSnapshot, row: Row, arguments: dict[str, str]) -> str:

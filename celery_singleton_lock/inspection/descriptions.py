@@ -11,7 +11,7 @@ from typing import Any
 from ..app.task_pauses import TaskPause
 from ..errors import Holder
 from ..escaping import escape, shorten
-from ..locking.keys import lock_name_of, name_and_digest
+from ..locking.keys import is_queued_key, lock_name_of, name_and_digest
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import UNLIMITED, Rate
 from ..locking.stores.workflows import Step, WorkflowStatus
@@ -27,15 +27,10 @@ MOST_STEPS_NAMED = 3
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 
 
-def is_in_queue(key: str) -> bool:
-    """Whether this is the key of a queued run's reservation, and not of the lock beside it."""
-    return "}:queued:" in key
-
-
 def short(key: str) -> str:
     """A lock as people see and type it: the lock name, and the first characters of the digest."""
     name, digest = name_and_digest(key)
-    return f"{'queued:' if is_in_queue(key) else ''}{shorten(name)}:{digest[:SHOWN]}"
+    return f"{'queued:' if is_queued_key(key) else ''}{shorten(name)}:{digest[:SHOWN]}"
 
 
 def span(seconds: float) -> str:

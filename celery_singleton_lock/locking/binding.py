@@ -52,7 +52,7 @@ class Parameters:
             for parameter in parameters
             if parameter.kind in (_P.POSITIONAL_OR_KEYWORD, _P.KEYWORD_ONLY)
         }
-        self._defaults = {
+        self.defaults = {
             parameter.name: parameter.default
             for parameter in parameters
             if parameter.default is not _P.empty
@@ -71,7 +71,7 @@ class Parameters:
         if not self.is_variadic and len(args) <= len(self._positional):
             given = dict(zip(self._positional, args, strict=False))
             # The call fits if no parameter is missing, unknown or given twice.
-            arguments = {**self._defaults, **given, **kwargs}
+            arguments = {**self.defaults, **given, **kwargs}
             keywords_fit = True
             if kwargs:
                 keywords_fit = kwargs.keys() <= self._by_name and given.keys().isdisjoint(kwargs)
@@ -91,7 +91,7 @@ class Parameters:
         """Whether a call leaves out the parameter of that name, so that it gets its default."""
         if name in kwargs and name in self._by_name:
             return False
-        return name in self._defaults and name not in self._positional[: len(args)]
+        return name in self.defaults and name not in self._positional[: len(args)]
 
     def captured(self, bound: BoundCall) -> Mapping[str, Any]:
         """What the parameter ``**kwargs`` of the signature got, if there is one."""
@@ -133,7 +133,7 @@ class Parameters:
         if not given.keys().isdisjoint(by_name):
             # A parameter is given by position and by keyword. Either could be meant.
             return BoundCall({}, False, args, kwargs)
-        arguments = {**self._defaults, **given, **by_name}
+        arguments = {**self.defaults, **given, **by_name}
         fits = len(arguments) == self._count
         more_args: Sequence[Any] = tuple(args[len(self._positional) :])
         more_kwargs = {name: value for name, value in kwargs.items() if name not in by_name}

@@ -7,10 +7,12 @@ and ``lock_args`` name all its parameters has the same keys in Redis with and wi
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from hashlib import blake2b
 from typing import Any
 
 from ..errors import KeyDerivationError
 from .binding import Parameters
+from .canonical import canonical, encode
 from .derivation import CountedValues, LockArgs, counted_values
 
 _EMPTY = (
@@ -55,6 +57,27 @@ def idempotency_values(
         of_lock = counted_values(task_name, parameters, lock_args, args, kwargs)
         values.update(zip(lock_args, of_lock, strict=True))
     return values
+
+
+def arguments_digest(parameters: Parameters, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """A digest of a call's arguments, to notice when one key is used for different calls.
+
+    It leaves out those that have their default, so that a deploy can add an optional parameter.
+    """
+    bound = parameters.bind(args, kwargs)
+    texts = {name: _as_text(value) for name, value in bound.arguments.items()}
+    for name, default in parameters.defaults.items():
+        if texts.get(name) == _as_text(default):
+            del texts[name]
+    text = encode([texts, _as_text([bound.more_args, bound.more_kwargs])])
+    return blake2b(text.encode(), digest_size=8).hexdigest()
+
+
+def _as_text(value: Any) -> str:
+    try:
+        return encode(canonical(value))
+    except Exception:  # noqa: BLE001 -- the user's conversion may raise anything
+        return ""  # only pickle can send it, and all such values count as equal
 
 
 def _is_empty(form: Any) -> bool:

@@ -38,7 +38,7 @@ class Conflict:
         task_id: Its task id.
         lock_key: The key of the lock.
         holder: Who holds the lock, or is next in line for it. With several holders, one of them.
-        is_holder_queued: Whether the holder is still in its queue, with the lock reserved for it.
+        is_holder_queued: Whether the holder is in its queue, with the lock kept for its retry.
         is_same_call: Whether the holder is the same task with all arguments equal. Always False for
             a broadcast, which runs once per worker.
         is_newest: Only for ``"rerun"``: whether this is the newest call.
@@ -147,6 +147,15 @@ class SkipRepeat(Skip):
     """The run is skipped, because an equal call has succeeded within its window."""
 
     log_line = "Task %s[%s] skipped: an equal call with the lock %s has already %s"
+
+
+class SkipMismatch(SkipRepeat):
+    """The run is skipped, and gets no result: the call that has succeeded had other arguments."""
+
+    log_line = (
+        "Task %s[%s] skipped: a call with the lock %s and the same lock_idempotency_key, but with "
+        "other arguments, has already %s"
+    )
 
 
 @dataclass(frozen=True)

@@ -16,8 +16,9 @@ from ..app.locks import AppLocks
 from ..escaping import get_logger, task_id_str
 from ..forks import without_forks
 from ..internals import is_sent_to_child, pool_result, request_context
-from ..locking.keys import lock_of_call
+from ..locking.keys import is_reservation_of
 from ..locking.stores.base import Claim, Claimant, Mark, Place
+from ..locking.stores.calls import QueuedCall
 from ..locking.stores.terms import PLAIN
 from ..messages.delivery import DELIVERY, Delivery
 from ..messages.headers import (
@@ -66,7 +67,7 @@ class BaseRequest(ReportingRequest):
 
     @property
     def may_have_its_lock(self) -> bool:
-        """Whether the lock was reserved when the run was sent, or may be held for it as a retry."""
+        """Whether the lock may be kept for it as a retry, or a caller of 0.6 has reserved that."""
         is_reserved = read_reserved_key(self.delivery.headers) == self.delivery.key
         return bool(self.request_dict.get("retries") or is_reserved)
 
@@ -202,40 +203,33 @@ class BaseRequest(ReportingRequest):
             locks.cancel(reserved, self.id, options.lock_min_hold_from_start)
         has_tried = is_retried or self.request_dict.get("retries")
         is_kept_for_retry = options.lock_on_retry == "hold" and has_tried
-        may_be_kept_for_redelivery = options.lock_scope == "one_in_total"
-        may_be_kept_for_newest = options.policy.latest_wins
-        may_be_kept = is_kept_for_retry or may_be_kept_for_redelivery or may_be_kept_for_newest
-        if not may_be_kept and not waiting.place:
+        if not (is_kept_for_retry or options.policy.latest_wins or waiting.place):
             return
         claim = self.lock_claim(locks)
         if claim is not None:
             place = Place(waiting.place) if waiting.place else None
             locks.cancel(claim.key, self.id, options.lock_min_hold_from_start, place)
 
-    def keep_lock_for_redelivery(self) -> None:
-        """Keep duplicates out of the queue until the next delivery of the message has started.
-
-        If that delivery may be parked, the lock must not be kept for it: no release would wake it,
-        and the whole line would stand still. Then the call gets its own reservation back. So
-        does an order that did not have the lock while it was queued.
-        """
+    def reserve_for_redelivery(self) -> None:
+        """Keep duplicates out of the queue until the next delivery of the message has started."""
         options = self.lock_options
         locks = self._locks
         claim = self.lock_claim(locks) if locks else None
-        if not (options and locks and claim):
-            return
-        delivery = self.delivery
-        reserved = read_reserved_key(delivery.headers)
-        has_place = Waiting.from_headers(delivery.headers).place > 0
-        joins_line = options.on_conflict == "wait" and not self.may_have_its_lock
-        will_wait = has_place or joins_line
-        may_be_parked = delivery.key and delivery.can_be_parked and will_wait
-        leaves_lock_free = options.reserves_only_call and reserved != claim.key
-        if not (may_be_parked or leaves_lock_free):
-            locks.store.hold(claim.key, claim.owner_token, options.lock_reservation_ttl)
-        elif reserved and lock_of_call(reserved):
-            call = Claimant(task_id_str(self.id), self.hostname, os.getpid(), self.call_fingerprint)
-            locks.store.reserve(reserved, call, options.lock_reservation_ttl)
+        reserved = read_reserved_key(self.delivery.headers)
+        if not (
+            options and locks and claim and reserved and is_reservation_of(reserved, claim.key)
+        ):
+            return  # the message would not end a reservation that it does not name
+        call = Claimant(task_id_str(self.id), self.hostname, os.getpid(), self.call_fingerprint)
+        queued = QueuedCall(
+            call_key=reserved,
+            seconds=options.longest_in_queue,
+            patience=options.lock_reservation_ttl,
+            ignores_holder=True,
+            arguments=options.arguments_digest(self.args, self.kwargs),
+            arrival_us=0,
+        )
+        locks.store.reserve(claim.key, call, queued)
 
 
 def options_of(request: BaseRequest) -> LockOptions:

@@ -84,7 +84,7 @@ def release_lock(request: BaseRequest, will_run_again: bool) -> None:
     """Release the lock of a run whose child is dead. This blocks, so call it in a thread.
 
     ``will_run_again`` says that the run will be redelivered or retried. With ``"one_in_total"``,
-    the lock is then kept for it.
+    it is then reserved again.
     """
     task = request.task
     delivery = request.delivery
@@ -109,7 +109,7 @@ def release_lock(request: BaseRequest, will_run_again: bool) -> None:
     with store_errors.logged():  # and not raised, because the release has to be tried in any case
         is_one_in_total = options_of(request).lock_scope == "one_in_total"
         if is_one_in_total and will_run_again and not has_succeeded:
-            request.keep_lock_for_redelivery()
+            request.reserve_for_redelivery()
         # Ask before the release: the signal has the fencing token, which only the child knew.
         if lock_released.receivers:
             holder = _request_holder(request, locks, key)

@@ -2,7 +2,7 @@
 
 With Redis, a message comes again once it has been unacknowledged for the ``visibility_timeout``, an
 hour by default. That is too late for a singleton task, because other calls depend on its message:
-older calls were skipped in its favour, or the lock is reserved for it. And a worker that parks runs
+older calls were skipped in its favour, or it has a reservation. And a worker that parks runs
 may leave thousands.
 
 So the workers share a list in the broker, beside kombu's own. A worker lists each message of a
@@ -22,6 +22,7 @@ worker. To prevent that, whoever receives a redelivered message renews or remove
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -36,38 +37,43 @@ from ...mutexes import SignalSafeEvent, new_mutex
 from ..base_request import BaseRequest
 
 #: Seconds after which an entry that was not renewed counts as that of a dead worker. By then, the
-#: worker's locks have expired too, as a rule.
+#: worker's locks have expired too, as a rule. A worker with a shorter ``singleton_lock_ttl`` dates
+#: its entries back, so that the others need not know its settings.
 RETURNS_AFTER = 30.0
+#: The least that it shortens that to, because living workers must have time to renew their entries.
+SOONEST_RETURN = 5.0
 #: Seconds between two looks at which messages have come and gone here.
 POLL_INTERVAL = 1.0
 #: Seconds from an urgent message to the next look, which serves all that have come meanwhile.
 URGENT_WITHIN = 0.01
-#: After so many poll intervals, this worker renews all its entries.
-RENEW_ALL_EVERY = 10
 #: How many messages one command names at most.
 NAMED_AT_ONCE = 1000
 #: Seconds until the list expires if no worker uses it any more.
 LIST_LIVES = 86400
 
-#: Enters the first ``count`` delivery tags with the time of Redis, and removes the others. If any
-#: entries have lapsed, it returns the time up to which they have.
+#: Enters the first ``count`` delivery tags with the time of Redis, and removes the others. Returns
+#: the time up to which entries have lapsed, if any have, and the seconds until the next one does.
 #:
 #: ZREM is the first write, because a full Redis allows that one, and then all that follow.
 #: Otherwise the entries of living workers would lapse while it is full.
 _UPDATE = """
-local list, lives, returns_after, count = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
+local list, lives, returns_after, dated_back, count = KEYS[1], unpack(ARGV, 1, 4)
 local clock = redis.call("TIME")
-local now, entries = string.format("%s.%06d", clock[1], clock[2]), {}
+local now, entries = clock[1] + clock[2] / 1e6, {}
+local renewed_at = string.format("%.6f", now - dated_back)
 for i = 1, count do
-  entries[2 * i - 1], entries[2 * i] = now, ARGV[3 + i]
+  entries[2 * i - 1], entries[2 * i] = renewed_at, ARGV[4 + i]
 end
-redis.call("ZREM", list, "", unpack(ARGV, 4 + count))
+redis.call("ZREM", list, "", unpack(ARGV, 5 + count))
 if #entries > 0 then
   redis.call("ZADD", list, unpack(entries))
 end
 redis.call("EXPIRE", list, lives)
 local latest = string.format("%.6f", now - returns_after)
-return redis.call("ZCOUNT", list, "-inf", latest) > 0 and latest
+local _, next_at = unpack(
+  redis.call("ZRANGE", list, "(" .. latest, "+inf", "BYSCORE", "LIMIT", 0, 1, "WITHSCORES"))
+return {redis.call("ZCOUNT", list, "-inf", latest) > 0 and latest,
+  tostring(next_at and next_at - latest or returns_after)}
 """
 
 
@@ -88,9 +94,15 @@ class WaitingList:
     Args:
         on_lapse: Is called in the thread, with the time up to which entries have lapsed.
         refusals: Logs the errors of the broker.
+        returns_after: Seconds without a renewal after which this worker's entries lapse.
     """
 
-    def __init__(self, on_lapse: Callable[[float], None], refusals: Refusals) -> None:
+    def __init__(
+        self, on_lapse: Callable[[float], None], refusals: Refusals, returns_after: float
+    ) -> None:
+        self._dated_back = RETURNS_AFTER - returns_after
+        #: Seconds after which this worker renews all its entries.
+        self._round = returns_after / 3
         self._on_lapse = on_lapse
         self._refusals = refusals
         #: Delivery tag → request, for the listed messages, in the order of their arrival.
@@ -175,43 +187,45 @@ class WaitingList:
             renews_all = time.monotonic() >= renew_at and not is_last
             try:
                 with without_forks():
-                    self._poll(renews_all)
-                if renews_all:
-                    renew_at = time.monotonic() + POLL_INTERVAL * RENEW_ALL_EVERY
+                    if renews_all:
+                        seconds = self._renew_all()
+                        renew_at = time.monotonic() + seconds
+                    else:
+                        self.write()
             except Exception as error:  # noqa: BLE001 -- whatever the broker's client raises
                 self._refusals.log(error, "list")
             if not is_last:
-                self._wait_for_next_look()
+                self._wait_for_next_look(renew_at)
 
-    def _wait_for_next_look(self) -> None:
-        look_at = time.monotonic() + POLL_INTERVAL
+    def _wait_for_next_look(self, renew_at: float) -> None:
+        now = time.monotonic()
+        look_at = min(now + POLL_INTERVAL, renew_at if renew_at > now else math.inf)
         while (left := look_at - time.monotonic()) > 0 and self._look_now.wait(left):
             time.sleep(URGENT_WITHIN)
             if self._new or self._is_over:  # else the urgent run has started, and needs no entry
                 return
 
-    def _poll(self, renews_all: bool) -> None:
-        """Update the broker's list with the messages that have come and gone here.
+    def _renew_all(self) -> float:
+        """Renew this worker's entries, and report if others have lapsed: their worker is dead.
 
-        With ``renews_all``, also renew all entries of this worker, and report if any others have
-        lapsed, because their worker is dead.
+        Returns the seconds until it should do so again.
         """
-        if renews_all:
-            for request in self.requests():
-                if request.acknowledged:  # Celery has dropped it, as for an eta that is no date
-                    self.forget(request)
-        lapsed_until = self.write(renews_all)
-        if not renews_all:
-            return
+        for request in self.requests():
+            if request.acknowledged:  # Celery has dropped it, as for an eta that is no date
+                self.forget(request)
+        lapsed_until, next_lapse_in = self.write(renews_all=True)
         last, self._renewed_at = self._renewed_at, time.monotonic()
         # After an outage of the broker, the entries of living workers may have lapsed too. They get
         # one round to renew them.
-        follows_outage = self._renewed_at - last > 1.5 * POLL_INTERVAL * RENEW_ALL_EVERY
-        if lapsed_until and not follows_outage:
+        follows_outage = self._renewed_at - last > 1.5 * self._round
+        if follows_outage:
+            return self._round
+        if lapsed_until:
             self._on_lapse(float(lapsed_until))
+        return min(self._round, max(float(next_lapse_in), POLL_INTERVAL))
 
     def write(self, renews_all: bool = False) -> Any:
-        """Send the changes to the broker. Returns up to which time entries have lapsed, if any."""
+        """Send the changes to the broker. Returns the answer of the script, if that was needed."""
         with self._writing:
             with self._mutex:
                 new = set(self._waiting) if renews_all else self._new
@@ -229,10 +243,11 @@ class WaitingList:
     def _update(self, new: Collection[str], gone: Collection[str]) -> Any:
         # Usually one script call. The last one's answer counts, because all is renewed by then.
         for entered, removed in zip_longest(_in_parts(new) or [[]], _in_parts(gone), fillvalue=()):
-            args: list[Any] = [LIST_LIVES, RETURNS_AFTER, len(entered), *entered, *removed]
-            lapsed_until = self._update_script([self._list], args)
+            times = LIST_LIVES, RETURNS_AFTER, self._dated_back
+            args: list[Any] = [*times, len(entered), *entered, *removed]
+            answer = self._update_script([self._list], args)
         self._refusals.note_success("list")
-        return lapsed_until
+        return answer
 
 
 def _in_parts(tags: Collection[str]) -> list[list[str]]:

@@ -27,11 +27,11 @@ from ...app.hooks import app_hooks, lock_keys
 from ...app.locks import AppLocks
 from ...errors import SingletonError
 from ...escaping import get_logger
-from ...locking.keys import lock_of_call
+from ...locking.keys import is_queued_key, lock_of_call
 from ...locking.stores.base import Place
 from ...locking.stores.terms import HEAD_START, urgency_in
 from ...messages.delivery import Delivery, publish_time, read_message_id, read_urgency
-from ...messages.headers import RESERVED, Waiting, read_pinned_key
+from ...messages.headers import Waiting, read_pinned_key, read_reserved_keys
 from ...options.lock_options import LockOptions
 from ..backlog.mover import Mover, Way
 from ..base_request import BaseRequest
@@ -412,8 +412,9 @@ def _asks_for_lock_at_once(message: Any) -> bool:
     headers = message.headers
     if message.acknowledged or headers.get("eta") or fetched_from(message):
         return False
-    if RESERVED in headers and not lock_of_call(str(headers[RESERVED])):
-        return False
+    for key in read_reserved_keys(headers):
+        if not (lock_of_call(key) or is_queued_key(key)):
+            return False
     has_id = "id" in headers and isinstance(headers["id"], Hashable)
     return has_id and headers["id"] not in state.revoked
 

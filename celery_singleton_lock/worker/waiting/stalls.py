@@ -20,14 +20,14 @@ from functools import partial
 
 from ...app.events import LONG_WAIT, warn_of_deadlock
 from ...app.locks import AppLocks
-from ...app.orphans import KeptLock, is_orphaned
+from ...app.orphans import is_orphaned
 from ...app.overdue import exceeded_time, warn_if_overdue
 from ...errors import Holder, StoreError
 from ...escaping import task_id_str
 from ...forks import without_forks
 from ...locking.stores.refusals import Refusals
 from ...messages.headers import AFTER
-from ..base_request import BaseRequest, options_of
+from ..base_request import BaseRequest
 from ..received import ancestor_ids, running_pids
 from .dozes import Dozes
 
@@ -142,21 +142,9 @@ class StallCheck:
         return requests[:1] if is_new_holder and self._seems_over(key, holder, requests[0]) else ()
 
     def _seems_over(self, key: str, holder: Holder, request: BaseRequest) -> bool:
-        """Whether the lock may be kept for a run that has ended.
-
-        That depends on whether the run stores its outcome, which ``holder`` does not say, so this
-        tries both. The waiting run learns it when it asks for the lock in a slot, and then decides.
-        """
+        """Whether the lock may be kept for a run that has ended. A run in a slot then decides."""
         with without_forks():
-            return any(
-                is_orphaned(
-                    self._locks,
-                    request.task,
-                    options_of(request),
-                    KeptLock(key, holder, holder.since, is_stored),
-                )
-                for is_stored in (True, False)
-            )
+            return is_orphaned(request.task, key, holder.task_id, holder.since)
 
 
 def _is_ancestor(holder: Holder, request: BaseRequest) -> bool:

@@ -1,4 +1,4 @@
-"""Holding a lock in Redis: acquire, renew and release it, or reserve it for a queued run."""
+"""Holding a lock in Redis: acquire, renew and release it. And reserving a call that is queued."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ ACQUIRE = load_script("acquire")
 CANCEL = load_script("cancel")
 FIND_SUCCESS = load_script("find_success")
 HOLD = load_script("hold")
+MAKE_OVERDUE = load_script("make_overdue")
 RECORD_SUCCESS = load_script("record_success")
 RELEASE = load_script("release")
 RENEW = load_script("renew")
@@ -176,50 +177,45 @@ class RedisLease(RedisServer):
         hold_ms = to_ms_or_0(seconds)
         return bool(self._client.run(HOLD, key, own_token=owner_token, hold_ms=hold_ms))
 
-    def reserve(
-        self, key: str, claimant: Claimant, seconds: float, queued: QueuedCall | None = None
-    ) -> Reservation:
-        """Reserve a free lock for a run that is about to be published, for ``seconds``.
+    def reserve(self, key: str, claimant: Claimant, queued: QueuedCall) -> Reservation:
+        """Reserve a call of the lock ``key``, or name the run that does its work.
 
-        Only a run of that task id can take the lock. Asking again renews the full time. A run that
-        waits in line and could have the lock comes first.
-
-        ``queued`` is for a call that has a key of its own, in case this one is taken.
+        Asking again renews the full time.
         """
         task_id, worker, pid, call = claimant
-        values: dict[str, Value] = {
-            "own_task_id": task_id,
-            "own_worker": worker,
-            "own_pid": f"{pid:d}",
-            "own_call": call,
-            "keep_ms": to_ms(seconds),
+        asked: dict[str, Value | None] = {
+            "call_key": queued.call_key,
+            "queued_key": queued.queued_key,
+            "own_attempt": None if queued.attempt is None else str(queued.attempt),
+            "has_no_rival": int(queued.has_no_rival),
+            "yields_to_any": int(queued.yields_to_any),
+            "ignores_holder": int(queued.ignores_holder),
+            "due_in_ms": to_ms(queued.due_in) if queued.due_in else None,
+            "own_arguments": queued.arguments,
+            "unfit_holder": queued.unfit_holder,
+            "unfit_twin": queued.unfit_twin,
+            "own_arrival_us": None if queued.arrival_us is None else str(queued.arrival_us),
         }
-        keys = ["", ""]  # the reply names a key by its index here; empty if there is only one
-        if queued and queued.own_key:
-            keys = [
-                key,
-                queued.own_key,
-                queued.window.key if queued.window else "",
-                queued.former_key,
-            ]
-            values["own_key"] = queued.own_key
-            if queued.yields_to_any:  # even a call with other arguments makes it a duplicate
-                values["yields_to_any"] = "1"
-            if queued.leaves_lock_free:  # reserve only its own key
-                values["leaves_free"] = "1"
-            if queued.unfit_holder:  # the task id under the lock key, which the script ignores
-                values["unfit_holder"] = queued.unfit_holder
-            if queued.unfit_twin:  # likewise for the equal call under its own key
-                values["unfit_twin"] = queued.unfit_twin
-            if queued.yields_only_to_newest:
-                values["newest_only"] = "1"
-            if queued.former_key:
-                values["former_key"] = queued.former_key
-            if queued.arrival_us is not None:
-                values["own_arrival_us"] = queued.arrival_us
-            if queued.window:
-                values |= _window_values(queued.window)
-        return parse_reservation(self._client.run(RESERVE, key, **values), keys)
+        values = {name: value for name, value in asked.items() if value}
+        if queued.window:
+            values |= _window_values(queued.window)
+        answer = self._client.run(
+            RESERVE,
+            key,
+            own_task_id=task_id,
+            own_worker=worker,
+            own_pid=f"{pid:d}",
+            own_call=call,
+            keep_ms=to_ms(queued.seconds),
+            patience_ms=to_ms(queued.patience),
+            **values,
+        )
+        record = queued.window.key if queued.window else ""
+        return parse_reservation(answer, (key, queued.call_key, queued.queued_key, record))
+
+    def make_overdue(self, key: str, task_id: str) -> None:
+        """Have the next equal call send the message of this reservation again."""
+        self._client.run(MAKE_OVERDUE, key, own_task_id=task_id)
 
     def record(self, success: Success) -> None:
         """Record a success, without a release. It takes up to three round trips."""
@@ -238,15 +234,17 @@ class RedisLease(RedisServer):
         """
         self._client.run(RECORD_SUCCESS, window.key, **_success_values(window, run))
 
-    def find_success(self, window: Window) -> Holder | None:
-        """The run whose success makes a call a duplicate, if there is one."""
+    def find_success(self, window: Window) -> Acquisition | None:
+        """What ``acquire`` would answer, if a success makes the call a duplicate."""
         answer = self._client.run(FIND_SUCCESS, window.key, **_window_values(window))
-        return parse_refusal(answer).holder if answer else None
+        return parse_refusal(answer) if answer else None
 
     def cancel(
         self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
     ) -> bool:
-        """Free a lock that is kept for a run that will not come, or promised to it as the next.
+        """End the reservation of a run that will not come, or free the lock that is kept for it.
+
+        That includes a lock which is promised to it as the next.
 
         If the run has had the lock before, its minimum hold ``at_least_for`` still applies; see
         :meth:`release`. The run also leaves ``place``, if that belongs to its task id.
@@ -346,6 +344,8 @@ def _acquire_values(request: LockRequest) -> dict[str, Value]:
     if reserved:
         values["reserved"] = reserved.key
         values["keep_ms"] = to_ms(reserved.seconds)
+        values["own_attempt"] = str(reserved.attempt)
+        values["own_copy"] = reserved.message
     if generation:
         values["rerun_task"] = generation.task_name
         values["asked_generation"] = str(generation.number)
@@ -366,12 +366,15 @@ def _place_ttl(due_in: float | None) -> float:
 
 
 def _window_values(window: Window) -> dict[str, Value]:
-    return {
+    values: dict[str, Value] = {
         "record": window.key,
         "own_due_us": window.due_us,
         "window_us": window.length_us,
         "covers_older": "1" if window.covers_older else "",
     }
+    if window.arguments:
+        values["own_arguments"] = window.arguments
+    return values
 
 
 def _success_values(window: Window, run: Holder) -> dict[str, Value]:
@@ -383,6 +386,8 @@ def _success_values(window: Window, run: Holder) -> dict[str, Value]:
         "fencing_token": str(run.fencing_token),
         "due_us": str(window.due_us),
     }
+    if window.arguments:
+        fields["arguments"] = window.arguments
     return {
         "record": window.key,
         "success": json.dumps(fields, ensure_ascii=False),

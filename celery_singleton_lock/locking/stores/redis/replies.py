@@ -41,9 +41,12 @@ def parse_refusal(answer: str, place: Place | None = None) -> Acquisition:
     refusal = json.loads(answer)
     if "success" in refusal:
         success = replace(_holder(**refusal["success"]), state="succeeded")
-        return Acquisition(False, success, is_done=True)
+        return Acquisition(
+            False, success, is_done=True, is_mismatch=refusal.get("is_mismatch", False)
+        )
     if "is_done" in refusal:
-        return Acquisition(False, Holder("", "", 0, 0.0, 0), is_done=True)
+        nobody = Holder("", "", 0, 0.0, 0)
+        return Acquisition(False, nobody, is_done=True, is_spare="is_spare" in refusal)
     if place and "number" in refusal:
         place = place._replace(number=int(refusal["number"]), served=refusal["served"])
     else:
@@ -76,20 +79,21 @@ def parse_refusal(answer: str, place: Place | None = None) -> Acquisition:
         is_first=refusal.get("is_first", False),
         is_silent=refusal.get("is_silent", False),
         has_newer_call=refusal.get("has_newer_call", False),
+        came_first="came_first" in refusal,
     )
 
 
 def parse_reservation(answer: str, keys: Sequence[str]) -> Reservation:
     """Parse the answer of reserve.lua. ``keys`` are those that it had to choose from."""
     which, *numbers, id_length, worker_length, texts = answer.encode().split(b" ", 11)
-    is_reserved, pid, since_us, fencing_token, is_running, is_same_call, is_over, kept_us = numbers
+    is_reserved, pid, since_us, fencing_token, is_running, is_same_call, is_over, resend = numbers
     id_end = int(id_length)
     worker_end = id_end + int(worker_length)
     task_id = texts[:id_end].decode()
     worker = texts[id_end:worker_end].decode()
     call = texts[worker_end:].decode()
     holder = _holder(task_id, worker, pid, since_us, fencing_token)
-    if which == b"2":
+    if which == b"3":
         holder = replace(holder, state="succeeded")
     return Reservation(
         is_reserved == b"1",
@@ -99,7 +103,7 @@ def parse_reservation(answer: str, keys: Sequence[str]) -> Reservation:
         is_over=is_over == b"1",
         is_stored=UNSTORED not in call,
         is_sure=UNSURE not in call,
-        kept_since=int(kept_us) / 1_000_000,
+        resend=None if resend == b"-" else int(resend),
         key=keys[int(which)],
         is_silent=is_running == b"2",
     )

@@ -1,6 +1,6 @@
--- Free a lock that is kept, or is to be kept, for a run that will not come.
+-- End a reservation, or free a lock that is kept or is to be kept, for a run that will not come.
 --
--- KEYS  lock            lock key
+-- KEYS  lock            lock key, or that of the reservation
 -- KEYS  line            the lock's line
 -- ARGV  own_task_id     task id of that run
 -- ARGV  at_least_ms     minimum ms to keep the lock, counted from when the run took it. It does not
@@ -8,8 +8,9 @@
 -- ARGV  [place_number]  number of the place to leave, if that belongs to this task id
 -- Returns  1 freed, 0 the lock is neither kept nor to be kept for that task id
 --
--- USES  entry seats line followers guard pass_on keep
+-- USES  entry seats line followers guard pass_on keep resent
 
+note_starter(resent_key(lock, own_task_id), "-")  -- nor may a message that was sent in its place
 if place_number then
   local owner_token, place = owner_at(place_number)
   if place and not place.runs and place.task_id == own_task_id then

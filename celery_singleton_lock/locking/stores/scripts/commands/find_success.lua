@@ -4,9 +4,12 @@
 -- ARGV  own_due_us      when the call was due
 -- ARGV  window_us       the length of its window
 -- ARGV  [covers_older]  1 if a success also covers the calls that were due before it started
--- Returns  JSON with the field success, as from acquire.lua; nil if the call has to run
+-- ARGV  [own_arguments] with an idempotency key: see arguments.lua
+-- Returns  JSON with success and is_mismatch, as from acquire.lua; nil if the call has to run
 --
--- USES  successes
+-- USES  successes arguments
 
 local success = successes().covering(record, own_due_us, window_us, covers_older)
-return success and cjson.encode({success = success})
+return success and cjson.encode({
+  success = success, is_mismatch = has_other_arguments(record, success.task_id, own_arguments),
+})

@@ -1,118 +1,125 @@
--- Keep a free lock for a run that is about to be published, as release.lua does for a retry. If the
--- lock is another call's, reserve the call's own key instead: see QueuedCall in stores/calls.py.
+-- Reserve a call that is about to be published, or to wait for its lock, unless another run does its
+-- work. The lock itself is only read. QueuedCall in stores/calls.py explains the arguments.
 --
--- KEYS  lock             lock key
--- KEYS  line             the lock's line
--- KEYS  [own_key]        the call's own key
--- KEYS  [former_key]     with newest_only: where earlier releases have reserved the call
--- KEYS  [record]         the call's successes
--- ARGV  own_task_id      task id of the run
--- ARGV  own_worker       host of the publisher
--- ARGV  own_pid          pid of the publisher
--- ARGV  own_call         digest of the run's call, or ""
--- ARGV  keep_ms          ms that the reservation shall be kept
--- ARGV  [newest_only]    1 to refuse only for the newest call of the lock. own_key is the lock's
---                        queued key then, which is taken from any call that is no reason to refuse
--- ARGV  [yields_to_any]  1 to refuse for any run that has the lock, and not only for an equal call
--- ARGV  [leaves_free]    1 to reserve the call's own key even if the lock is free
--- ARGV  [unfit_holder]   task id of a run that is no reason to refuse, if it has the lock
--- ARGV  [unfit_twin]     the same, if it has the call's own key
--- ARGV  [own_due_us]     with a record: when the call is due
--- ARGV  [window_us]      the length of its window
--- ARGV  [covers_older]   1 if a success also covers the calls that were due before it started
--- ARGV  [own_arrival_us] if the call is in a worker, and waits for the lock: when it came there, or
---                        0 for now
+-- KEYS  lock              lock key
+-- KEYS  line              the lock's line
+-- KEYS  [call_key]        the reservation of this call and of equal ones
+-- KEYS  [queued_key]      the reservation of the lock's newest call
+-- KEYS  [record]          the call's successes
+-- ARGV  own_task_id       task id of the run
+-- ARGV  own_worker        host of the publisher
+-- ARGV  own_pid           pid of the publisher
+-- ARGV  own_call          digest of the run's call, or ""
+-- ARGV  keep_ms           ms that the reservation lives
+-- ARGV  patience_ms       ms after the call is due at which it is overdue
+-- ARGV  [own_attempt]     the retries of its message, if that may be sent again
+-- ARGV  [has_no_rival]    1 if all calls of the lock should be equal
+-- ARGV  [yields_to_any]   1 to refuse for any run, and not only for an equal call
+-- ARGV  [ignores_holder]  1 to refuse only for a reservation
+-- ARGV  [due_in_ms]       ms until the call is due
+-- ARGV  [own_arguments]   with an idempotency key: see arguments.lua
+-- ARGV  [own_due_us]      with a record: when the call is due
+-- ARGV  [window_us]       the length of its window
+-- ARGV  [covers_older]    1 if a success also covers the calls that were due before it started
+-- ARGV  [unfit_holder]    task id of a run that is no reason to refuse, if it has the lock
+-- ARGV  [unfit_twin]      the same, if it has the reservation
+-- ARGV  [own_arrival_us]  if the call is in a worker, and waits for the lock: when it came there, or
+--                         0 for now
 -- Returns  words with spaces between them, because a client reads a table more slowly. The holder
 --          is the run that has succeeded, or has the lock or the reservation now:
---            1     the key that the answer is about: 0 for lock, 1 for own_key, 2 for record,
---                  3 for former_key
+--            1     the key that the answer is about: 0 for lock, 1 for call_key, 2 for queued_key,
+--                  3 for record
 --            2     1 if it is reserved for the asking run, else 0
 --            3-5   the holder's pid, since in µs, and fencing token
---            6     1 if the holder has taken the lock; 2 if it has also stopped renewing it
+--            6     1 if a run has taken the lock; 2 if it has also stopped renewing it
 --            7     1 if the holder is the same call
 --            8     1 if the holder's last run has ended, and the key is only kept for some time
---            9     since when the lock is kept for a run in its queue, in µs, or 0
+--            9     if the caller has to send the holder's message again: its retries. Else "-"
 --            10-11 the lengths in bytes of the holder's task id and worker
 --            12    the holder's task id, worker and call, joined
 
--- USES  replication same_call state kept successes silent
--- CONST LOST_AFTER_US
+-- USES  replication same_call state successes silent arguments
 
--- It reads fewer fields than read_entry(), as each takes time.
+-- It reads fewer fields than read_entry(), as each takes time. Nil if the key does not exist.
 local function read_briefly(key)
-  local values = redis.call("HMGET", key, "owner_token", "heir", "task_id", "worker", "pid", "call",
-    "since_us", "fencing_token", "hold_ms")
+  local values = key and redis.call("HMGET", key, "owner_token", "heir", "task_id", "worker", "pid",
+    "call", "since_us", "fencing_token", "hold_ms", "overdue_ms", "attempt")
+  if not (values and values[1]) then
+    return nil
+  end
   local entry = {
     key = key, owner_token = values[1], heir = values[2], task_id = values[3], worker = values[4],
-    pid = values[5], call = values[6], since_us = values[7], fencing_token = values[8],
-    hold_ms = values[9],
+    pid = values[5], call = values[6] or "", since_us = values[7], fencing_token = values[8],
+    hold_ms = values[9], overdue_ms = tonumber(values[10]), attempt = values[11] or "",
   }
   entry.state, entry.kept_for = entry_state(entry)
   return entry
 end
 
 local function key_number(key)
-  if key == lock then
-    return "0"
-  end
-  return key == own_key and "1" or key == record and "2" or "3"
+  return key == lock and "0" or key == call_key and "1" or key == queued_key and "2" or "3"
 end
 
-local function refuse(entry, holder)
+local function refuse(entry, resent_attempt)
   force_replication()
   local is_running = entry.state == "held" or entry.state == "guard"
-  return table.concat({key_number(entry.key), "0",
-    holder.pid, holder.since_us, holder.fencing_token,
-    is_silent(entry) and "2" or is_running and "1" or "0",
-    is_same_call(holder.call, own_call) and "1" or "0", entry.kept_for == "time" and "1" or "0",
-    kept_since(entry) or "0", #holder.task_id, #holder.worker,
-    holder.task_id .. holder.worker .. (holder.call or "")}, " ")
+  local is_same = is_same_call(entry.call, own_call)
+    and not has_other_arguments(entry.key, entry.task_id, own_arguments)
+  return table.concat({key_number(entry.key), "0", entry.pid, entry.since_us, entry.fencing_token,
+    is_silent(entry) and "2" or is_running and "1" or "0", is_same and "1" or "0",
+    entry.kept_for == "time" and "1" or "0", resent_attempt or "-",
+    #entry.task_id, #entry.worker, entry.task_id .. entry.worker .. entry.call}, " ")
 end
 
-local twin_id = own_key and redis.call("HGET", own_key, "task_id")
+-- 1. Find the twin: the newest reservation that concerns this call. It is the run's own if that asks
+-- again, because its reply was lost, or because it has to wait.
+local twin, newest = read_briefly(call_key), read_briefly(queued_key)
+if twin and not string.find(twin.call, "%x") then  -- some releases have the digest only in the key
+  twin.call = twin.call .. string.match(call_key, "%x+$")
+end
+if newest and not (twin and tonumber(twin.since_us) > tonumber(newest.since_us)) then
+  twin = newest
+end
+local is_ours = twin and twin.task_id == own_task_id
 
--- Whether the run that has the lock, or gets it next, is a reason to refuse.
-local function yields_to(holder)
-  if not own_key then
-    return true
-  elseif holder.task_id == "" or holder.task_id == unfit_holder then
-    return false
-  elseif own_arrival_us or (newest_only and twin_id) then
-    return false  -- a worker asks, which has looked at the holder already; or the twin is newer
-  end
-  return yields_to_any or is_same_call(holder.call, own_call)
+-- 2. Refuse for a success. That comes first, because a repeat that is queued would only be skipped.
+local success = record and not is_ours
+  and successes().covering(record, own_due_us, window_us, covers_older)
+if success then
+  success.key, success.kept_for, success.call = record, "time", own_call
+  return refuse(success)
 end
 
--- A run that has one of the keys asks again, because its reply was lost. It gets the same key.
-local entry = read_briefly(twin_id == own_task_id and own_key or lock)
-local is_ours = entry.state == "kept" and entry.task_id == own_task_id
-  and not (own_arrival_us and entry.key == lock)
-local is_taken = entry.state ~= "free" and not is_ours
-
--- A success comes first, because a repeat that is queued would only be skipped.
-if record and not is_ours then
-  local success = successes().covering(record, own_due_us, window_us, covers_older)
-  if success then
-    success.call = own_call
-    return refuse({key = record, kept_for = "time"}, success)
-  end
+-- 3. Refuse for the twin, or else for the run that has the lock.
+local function does_work_of_call(entry)
+  return yields_to_any or is_same_call(entry.call, own_call)
 end
 
--- The fast path refuses a duplicate.
-local is_duplicate = is_taken and yields_to(entry)
-if is_duplicate and not (newest_only and redis.call("EXISTS", line, line .. ":queue") > 0) then
-  return refuse(entry, entry)
+local cover, holder
+if twin and not is_ours and twin.task_id ~= unfit_twin and does_work_of_call(twin) then
+  cover = twin
+elseif not ignores_holder then
+  holder = read_briefly(lock)
+  local is_fit = holder and holder.task_id ~= "" and holder.task_id ~= unfit_holder
+    and not (own_arguments and holder.state == "handed_over")  -- its arguments are still unknown
+  local has_newer_twin = is_ours or (twin and queued_key and not yields_to_any)
+  cover = is_fit and not has_newer_twin and does_work_of_call(holder) and holder
+end
+local needs_newest = queued_key and not yields_to_any
+local is_overdue = cover and cover.overdue_ms and not own_arrival_us
+  and redis.call("PTTL", cover.key) < cover.overdue_ms
+if cover and not is_overdue
+  and not (needs_newest and (own_arrival_us or redis.call("EXISTS", line, line .. ":queue") > 0))
+then
+  return refuse(cover)  -- the fast path for a duplicate
 end
 
--- USES  clock ttl line hand_over newest_call
-if is_duplicate and not newest_call().has_newer_call(entry) then
-  return refuse(entry, entry)
-end
+-- USES  clock ttl line newest_call paused_by resent
+-- CONST LOST_AFTER_US REMEMBERED_MS
 
--- Whether the call that has the queued key does the asking call's work, and is still the newest.
-local function is_newest(twin)
-  if twin.task_id == unfit_twin or not is_same_call(twin.call, own_call) then
-    return false
+local function is_newest(entry)
+  if entry ~= twin then
+    return not newest_call().has_newer_call(entry)
   end
   -- A worker has written the key for a call that it was about to put in line.
   local should_be_in_line = own_arrival_us and now_in_us() - twin.since_us > LOST_AFTER_US
@@ -122,57 +129,44 @@ local function is_newest(twin)
   return not newest_call().is_other_call_in_line(twin.since_us)
 end
 
-local place, is_anybody_queued
-if entry.state == "free" then
-  place, is_anybody_queued = next_in_line()
-end
-if place then
-  if may_hand_over(place) then
-    hand_over(place, is_anybody_queued)
-    wake_heirs()
+local overdue_ms = string.format("%.0f", keep_ms - (due_in_ms or 0) - patience_ms)
+if cover and (not needs_newest or is_newest(cover)) then
+  if not is_overdue or paused_by() then  -- in a pause, no message could have started
+    return refuse(cover)
   end
-  if yields_to(place) and not (newest_only and newest_call().has_newer_call(entry)) then
-    place.since_us = string.format("%.0f", place.number + head_start(place.owner_token))
-    place.fencing_token = "0"
-    return refuse(entry, place)
+  -- 4. The twin's message may be lost. Have the caller send it again, or else take its place. A copy
+  -- that expires would revoke their one task id.
+  local can_be_resent = twin.attempt ~= "" and is_same_call(twin.call, own_call)
+    and not has_other_arguments(twin.key, twin.task_id, own_arguments)
+    and not string.find(twin.call .. own_call, "~", 1, true)
+  if can_be_resent then
+    local lives_ms = string.format("%.0f", keep_ms - (due_in_ms or 0))
+    local copies = resent_key(twin.key, twin.task_id)
+    redis.call("HSET", copies, "attempt", twin.attempt, "starter", "")
+    redis.call("HSET", twin.key, "hold_ms", lives_ms, "overdue_ms", overdue_ms)
+    return set_ttl(copies, string.format("%.0f", math.max(lives_ms, REMEMBERED_MS)))
+      or set_ttl(twin.key, lives_ms) or refuse(twin, twin.attempt)
   end
-  is_taken = true
-end
-
-local function grant_answer(key, since_us, fencing_token)
-  return table.concat({key_number(key), "1", own_pid, since_us, fencing_token, "0 1 0 0",
-    #own_task_id, #own_worker, own_task_id .. own_worker}, " ")
 end
 
-if not is_ours then
-  local since_us = own_arrival_us ~= "0" and own_arrival_us or string.format("%.0f", now_in_us())
-  local twin = twin_id and read_briefly(own_key)
-  if former_key and not twin and redis.call("EXISTS", former_key) == 1 then
-    twin = read_briefly(former_key)
-    -- Some releases have the call's digest only in the key.
-    twin.call = string.match(twin.call, "^[-~]*") .. string.match(former_key, "%x+$")
-  end
-  local can_pass_twin = leaves_free or not is_taken  -- by taking its key, or the lock
-  if twin and newest_only then
-    if is_newest(twin) then
-      return refuse(twin, twin)
-    elseif own_arrival_us and tonumber(since_us) < tonumber(twin.since_us) then
-      force_replication()
-      return grant_answer(own_key, since_us, "0")  -- the twin came later, and keeps the key
-    end
-    is_taken = true  -- with the lock, the call would overtake the twin
-  elseif twin and not (twin_id == unfit_twin and can_pass_twin) then
-    return refuse(twin, twin)
-  end
-  if is_taken or leaves_free then
-    entry.key = own_key
-  elseif is_anybody_queued then
-    count_served()
-  end
-  entry.since_us = since_us
-  entry.fencing_token = "0"
+-- 5. Reserve the call. If nothing else is there and no different call is expected, that needs no
+-- queued_key, and callers of 0.6 look only at call_key.
+local key = queued_key or call_key
+local since_us = own_arrival_us ~= "0" and own_arrival_us or string.format("%.0f", now_in_us())
+if is_ours then
+  key, since_us = twin.key, twin.since_us
+elseif has_no_rival and call_key and not (newest or holder) then
+  key = call_key
 end
-redis.call("HSET", entry.key, "owner_token", "", "heir", "",
+local answer = table.concat({key_number(key), "1", own_pid, since_us, "0", holder and "1" or "0",
+  "1 0 -", #own_task_id, #own_worker, own_task_id .. own_worker}, " ")
+if own_arrival_us and queued_key and twin and tonumber(since_us) < tonumber(twin.since_us) then
+  force_replication()
+  return answer  -- the twin came later, and keeps the key
+end
+redis.call("HSET", key, "owner_token", "", "heir", "",
   "task_id", own_task_id, "worker", own_worker, "pid", own_pid, "call", own_call,
-  "since_us", entry.since_us, "fencing_token", entry.fencing_token, "hold_ms", keep_ms)
-return set_ttl(entry.key, keep_ms) or grant_answer(entry.key, entry.since_us, entry.fencing_token)
+  "since_us", since_us, "fencing_token", "0", "hold_ms", keep_ms, "overdue_ms", overdue_ms,
+  "attempt", own_attempt or is_ours and twin.attempt or "")
+note_arguments(key, own_task_id, own_arguments)
+return set_ttl(key, keep_ms) or answer

@@ -4,7 +4,7 @@
 -- due, and earlier, a JSON list of the runs before it. Most calls succeed only once, and without
 -- such a long field Redis stores a hash in a fraction of the memory.
 --
--- USES  ttl
+-- USES  ttl arguments
 -- CONST MOST_SUCCESSES
 -- LAZY
 
@@ -35,6 +35,7 @@ local function add(key, new, lives_ms)
   redis.call("HSET", key, "owner_token", "",
     "task_id", new.task_id, "worker", new.worker, "pid", new.pid, "since_us", new.since_us,
     "fencing_token", new.fencing_token, "due_us", new.due_us)
+  note_arguments(key, new.task_id, new.arguments)
   if runs[1] then
     runs[MOST_SUCCESSES] = nil
     redis.call("HSET", key, "earlier", cjson.encode(runs))
