@@ -20,6 +20,7 @@ from ..messages.headers import (
     TERMINATED,
 )
 from ..messages.timing import seconds_until
+from ..messages.window import compared_arguments
 from ..publishing.calls import Call, make_call
 from ..publishing.in_tests import reserves_in_test
 from ..publishing.reservations import cancel_keys, reservation_headers
@@ -101,7 +102,9 @@ def keeping_for_retry(
     seconds = seconds_until(run.task.app, eta, countdown)
     held_for = 0.0
     is_one_in_total = options.lock_scope == "one_in_total"
-    if options.lock_on_retry == "hold" and run.key.endswith(call.key):  # call.key has no prefix
+    # An eager retry runs at once, or never if its caller gets the exception.
+    holds_lock = options.lock_on_retry == "hold" and not (is_one_in_total and run.is_eager)
+    if holds_lock and run.key.endswith(call.key):  # call.key has no prefix
         held_for = seconds + (options.lock_reservation_ttl if is_one_in_total else options.lock_ttl)
     with ExitStack() as stack:
         if not _is_key_derivable(call, headers):
@@ -151,9 +154,8 @@ def _reserve(run: Run, call: Call, seconds: float) -> list[str]:
     queued = call.queued(key, claimant, seconds, retries=run.retries + 1)
     queued.ignores_holder = True  # a retry is never a duplicate
     queued.has_no_rival = False  # so that the key is known even if the answer is lost
-    if run.window and queued.arguments and key == run.key:
-        first, _, _ = run.window.arguments.partition(",")
-        queued.arguments = f"{first},{queued.arguments}" if first else ""
+    headers = run.task.request.headers  # by now, they say that this is a retry
+    queued.arguments = compared_arguments(call.options, call.args, call.kwargs, headers)
     if not queued.possible_keys:
         return []
     try:

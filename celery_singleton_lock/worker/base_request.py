@@ -26,6 +26,7 @@ from ..messages.headers import (
     read_reserved_key,
     read_reserved_keys,
 )
+from ..messages.window import compared_arguments
 from ..options.lock_options import LockOptions, ignores_result
 from .reporting import ReportingRequest
 
@@ -226,7 +227,7 @@ class BaseRequest(ReportingRequest):
             seconds=options.longest_in_queue,
             patience=options.lock_reservation_ttl,
             ignores_holder=True,
-            arguments=options.arguments_digest(self.args, self.kwargs),
+            arguments=compared_arguments(options, self.args, self.kwargs, self.delivery.headers),
             arrival_us=0,
         )
         locks.store.reserve(claim.key, call, queued)

@@ -21,6 +21,7 @@ from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.locking.stores.client import commands, connections, free_list
 from celery_singleton_lock.locking.stores.memory import MemoryStore
+from support.reserving import reserve
 from support.started.fault_proxy import FaultProxy
 from support.waiting import wait_until
 
@@ -309,7 +310,7 @@ def test_a_duplicate_gets_the_holders_task_id_and_worker_whatever_text_they_cont
     first = Claimant(f"{text}1", text, 7, "-abc")
 
     for claimant in (first, ME):
-        answer = store.reserve(KEY, claimant, 60.0)
+        answer = reserve(store, KEY, claimant, 60.0)
         assert (answer.holder.task_id, answer.holder.worker) == first[:2]
 
     assert (answer.is_reserved, answer.is_stored, answer.is_sure) == (False, False, True)

@@ -8,8 +8,7 @@ import pytest
 
 from celery_singleton_lock import locks, prometheus
 from celery_singleton_lock.inspection.calls import (
-    first_queued_orders,
-    overdue_reservations,
+    first_queued_calls,
     reserved_calls,
 )
 from celery_singleton_lock.inspection.rows import all_locks
@@ -23,9 +22,8 @@ LOOKS = {
     "locks(app)": (lambda app: list(locks(app)), False),
     "Prometheus": (lambda app: list(prometheus._Watch(app).collect()), False),
     "list, and the admin page": (lambda app: all_locks(locks(app))[0], False),
-    "list, for queued orders": (lambda app: first_queued_orders(app, []), True),
+    "list, for queued orders": (lambda app: first_queued_calls(app, []), True),
     "list --state reserved": (lambda app: list(reserved_calls(app)), True),
-    "doctor": (lambda app: list(overdue_reservations(app, [])), False),
 }
 
 

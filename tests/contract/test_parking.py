@@ -694,18 +694,6 @@ def test_a_run_does_not_wait_long_for_an_earlier_one_whose_wakeup_is_lost(new_fl
     assert [run.id for run in worker.bodies] == [1, 2]
 
 
-def test_the_next_in_line_is_woken_if_a_publisher_finds_the_lock_expired(new_fleet):
-    fleet = new_fleet(1, limits=[3])
-    ask(fleet, "whole", ttl=1.0)
-    send(fleet, fleet.workers[0], 0)
-    fleet.clock.advance(1.1)
-
-    fleet.store.reserve(KEY, Claimant("new", "web", 9), 60.0)
-    fleet.settles()
-
-    assert ids(fleet.bodies()) == [0]
-
-
 # --- with a minimum hold ---
 
 

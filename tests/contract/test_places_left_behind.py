@@ -10,6 +10,7 @@ from celery import states
 
 from celery_singleton_lock.locking.stores.base import Claimant, Parked, ParkedRun, Place
 from support.contract.both_stores import store_by_real_clock as store
+from support.reserving import reserve_as_before
 from support.unit.cli_of_one_app import HERE, THERE, app, singleton_says, take
 
 __all__ = ["app", "singleton_says", "store", "take"]
@@ -92,7 +93,7 @@ def test_a_run_that_is_parked_but_not_reported_yet_waits_for_its_lock(
     """Celery shows it as it shows a run with an eta."""
     key, message = take("holder"), {"id": "run", "name": "buy", "args": ["anvil"], "kwargs": {}}
     if is_reserved:
-        store.reserve(key[:-4] + "0000", Claimant("run", HERE, 1), 60.0)
+        reserve_as_before(store, key[:-4] + "0000", Claimant("run", HERE, 1), 60.0)
     app.control.say["query_task"] = {THERE: {"run": ("scheduled", message)} if by_id else {}}
     app.control.say["scheduled"] = {THERE: [{"request": message}]}
     app.control.say["singleton_parked"] = {THERE: has_parked(key, 1)}

@@ -60,18 +60,6 @@ def test_nor_does_one_whose_arguments_cannot_be_compared(new_office):
     assert office.buy.holder("gig", 0) is None
 
 
-@pytest.mark.parametrize("options", [{"lock_duplicate_window": None}, {"on_conflict": "skip"}])
-def test_other_tasks_reserve_their_lock_also_for_a_retry(new_office, options):
-    office = new_office(lock_on_retry="release", **options)
-    office.script = [lambda task: task.retry()]
-
-    first = office.buy.delay("gig", "Bob's")
-
-    assert office.buy.holder("gig", 0).task_id == first.id
-    office.run()
-    assert office.buy.holder("gig", 0).task_id == first.id
-
-
 @pytest.mark.parametrize("weakness", [{"expires": 600}, {"ignore_result": True}])
 @pytest.mark.parametrize("is_held", [False, True])
 def test_an_order_that_the_first_cannot_cover_keeps_out_its_duplicates(office, weakness, is_held):

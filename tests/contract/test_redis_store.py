@@ -40,6 +40,7 @@ from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES, L
 from celery_singleton_lock.locking.stores.workflows import Report, Workflow
 from redis_server import RedisServer
 from support.contract.stopped_time import StoppedTime
+from support.reserving import reserve
 from support.servers import LEAST_PRIVILEGES
 from support.waiting import wait_until
 
@@ -257,14 +258,14 @@ def test_an_overwritten_lock_is_lost_without_affecting_other_renewals(store, cli
 PLACE, MARK = Place(7, 1, 2.0), Mark("singleton:{7}:done:abc", 60.0, True)
 UPDATE, RESERVED = (
     Generation("shop.buy", 8, True),
-    Reserved("singleton:{7}:queued:1:report:42", 9.0),
+    Reserved("singleton:{7}:queued:1:report:42", 9.0, 0, "m"),
 )
 HOLDER = Holder("a", "b", 1, 2.0, 3)
 FLOW = Workflow(KEY, "flow-a", "shop.buy", "a", 3, 2_000_000, 60.0, 60.0, generation=1)
-WINDOW = Window("singleton:{7}:succeeded:1:report:42:c1", 1, 2, True, 60.0)
+WINDOW = Window("singleton:{7}:succeeded:1:report:42:c1", 1, 2, True, 60.0, "a1")
 QUEUED_CALL = QueuedCall(
+    "singleton:{7}:first:1:report:42:c1",
     "singleton:{7}:queued:1:report:42",
-    former_key="singleton:{7}:first:1:report:42:c1",
     arrival_us=1,
     window=WINDOW,
 )
@@ -282,7 +283,8 @@ ASKED = {
     ),
     redis_store.line.DECLINE: lambda store: store.decline(KEY, "a"),
     redis_store.lease.HOLD: lambda store: store.hold(KEY, "a", 60.0),
-    redis_store.lease.RESERVE: lambda store: store.reserve(KEY, ME, 60.0, QUEUED_CALL),
+    redis_store.lease.RESERVE: lambda store: reserve(store, KEY, ME, QUEUED_CALL),
+    redis_store.lease.MAKE_OVERDUE: lambda store: store.make_overdue(KEY, "a"),
     redis_store.lease.RECORD_SUCCESS: lambda store: store.record_success(WINDOW, HOLDER),
     redis_store.lease.FIND_SUCCESS: lambda store: store.find_success(WINDOW),
     redis_store.checks.AGREE: lambda store: store.agree([KEY]),
@@ -526,7 +528,7 @@ def test_a_publisher_that_hits_a_cluster_node_gets_an_error_that_suggests_the_cl
         with pytest.raises(
             StoreError, match=r"is a Redis Cluster node\. Add \+cluster to the scheme"
         ):
-            store.reserve(KEY, ME, 60.0)
+            reserve(store, KEY, ME, 60.0)
         store.close()
 
 
@@ -655,11 +657,10 @@ def test_the_key_that_records_the_newest_call_expires(store, client):
 
 def test_reservation_keys_expire(store, client):
     queued, began = "singleton:{7}:queued:1:report:42", time.monotonic()
-    for key in (KEY, queued):
-        store.reserve(key, ME, 60.0)
+    reserve(store, KEY, ME, 60.0)
 
-    assert set(client.keys()) == {KEY, queued}
-    assert all(expires_in(client, key, 60, began) for key in (KEY, queued))
+    assert client.keys() == [queued]
+    assert expires_in(client, queued, 60, began)
 
 
 def test_a_field_that_a_later_release_adds_to_a_pause_is_ignored(store, client):

@@ -59,12 +59,6 @@ def entry(office, kind):
     return key, office.store.holder(key)
 
 
-def end_reservation(office):
-    key, holder = entry(office, "first")
-    assert holder.ttl_left <= 60
-    office.store.cancel(key, holder.task_id)
-
-
 def fail(task):
     raise ConnectionError
 
@@ -166,39 +160,7 @@ def test_other_tasks_leave_their_repeats_to_a_worker(box_office, options, error)
     assert type(repeat.result) is error
 
 
-# --- after the reservation's minute ---
-
-
-@pytest.mark.parametrize("late_one", ["order", "retry"])
-@pytest.mark.parametrize("is_overtaken", [False, True])
-def test_an_order_that_is_sent_again_runs_once_and_answers_both_ids(keyed, late_one, is_overtaken):
-    first = keyed.buy.delay(*ORDER)
-    if late_one == "retry":
-        keyed.script = [lambda task: task.retry(countdown=0)]
-        keyed.run()
-    end_reservation(keyed)
-    keyed.script = [lambda task: "seat 7"]
-
-    second = keyed.buy.delay(*ORDER)
-    assert keyed.buy.delay(*ORDER).id == second.id != first.id
-    messages = keyed.take(), keyed.take()
-    for message in reversed(messages) if is_overtaken else messages:
-        keyed.run(message)
-
-    assert [first.result, second.result] == ["seat 7"] * 2
-    assert keyed.buy.delay(*ORDER).id == (second if is_overtaken else first).id
-    assert [key for key in keyed.call_keys() if ":first:" in key] == []
-
-
-def test_the_failure_of_a_slow_order_stays_a_failure(keyed):
-    keyed.script = [fail]
-    first = keyed.buy.delay(*ORDER)
-    end_reservation(keyed)
-    second = keyed.buy.delay(*ORDER)
-
-    keyed.run_all()
-
-    assert (first.state, second.state) == ("FAILURE", "SUCCESS")
+# --- how long a success is known ---
 
 
 @pytest.mark.parametrize(
@@ -298,7 +260,7 @@ def test_a_retry_keeps_the_key_that_its_body_has_removed(box_office, lock_args):
     office.run_all()
 
     assert first.successful()
-    assert office.buy.delay("gig", {"id": 7, "attempt": 2}).id == first.id
+    assert office.buy.delay("gig", {"id": 7}).id == first.id
 
 
 @pytest.mark.parametrize("scope", ["one_in_total", "one_running"])

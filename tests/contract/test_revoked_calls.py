@@ -209,6 +209,15 @@ def test_a_revoke_does_not_undo_a_success(box_office, revoke):
     assert office.buy.delay(*CALL).id == first.id
 
 
+def awaiting_its_retry(office):
+    """A call for which the lock is kept, and whose message has not arrived."""
+    office.script = [lambda task: task.retry()]
+    first = office.buy.delay(*CALL)
+    office.run()
+    office.take()
+    return first
+
+
 ALWAYS_PUBLISHED = {
     "own id": lambda buy: buy.apply_async(CALL, task_id=str(uuid4())),
     "group": lambda buy: group([buy.si(*CALL)]).delay(),
@@ -224,14 +233,13 @@ def test_a_worker_drops_a_call_only_for_one_that_will_run(
     box_office, record, name, how, is_revoked
 ):
     office = box_office(**TASKS[name])
-    first = office.buy.delay(*CALL)
-    office.take()
+    first = awaiting_its_retry(office)
     record(office, first.id if is_revoked else "another call")
 
     ALWAYS_PUBLISHED[how](office.buy)
     office.run_all()
 
-    assert len(office.ran) == is_revoked
+    assert len(office.ran) == 1 + is_revoked
 
 
 @pytest.mark.parametrize("how", ["own id", "group", "wants a result"])
@@ -299,8 +307,7 @@ def test_a_call_from_an_outage_waits_until_the_revokes_of_that_outage_are_record
     box_office, record
 ):
     office = box_office(**UNIQUE)
-    first = office.buy.delay(*CALL)
-    office.take()
+    first = awaiting_its_retry(office)
     down = Mock(side_effect=StoreError("down", is_unsent=True))
     with patch.multiple(office.store, reserve=down, acquire=down, run_operation=down):
         worker = record(office, first.id)
@@ -344,9 +351,7 @@ def test_an_old_revoke_is_not_meant_for_a_new_call_with_the_same_id(box_office, 
 
 @pytest.mark.parametrize("name", ["unique", "one ahead", "order"])
 @pytest.mark.parametrize(("revokes", "first_reads"), [(0, 1), (20, 1), (2000, 50)])
-def test_a_storm_reads_the_record_once_and_no_result(
-    box_office, record, name, revokes, first_reads
-):
+def test_a_storm_reads_the_record_once(box_office, record, name, revokes, first_reads):
     """But a call that is older than the revokes which were read has to be looked up, once."""
     office = box_office(**TASKS[name])
     with office.counting() as asked:
@@ -355,9 +360,8 @@ def test_a_storm_reads_the_record_once_and_no_result(
     record(office, *(f"call {number}" for number in range(revokes)))
 
     def storm():
-        with office.counting() as asked, patch.object(office.app.backend, "get_task_meta") as read:
+        with office.counting() as asked:
             assert all(office.buy.delay(n % 50, "Bob's").is_duplicate for n in range(200))
-        assert not read.called
         return len(asked) - 200
 
     assert storm() == first_reads

@@ -8,6 +8,7 @@ from celery import states
 from celery_singleton_lock.inspection.queues import Message, Queues
 from celery_singleton_lock.locking.stores.base import Claimant
 from support.contract.both_stores import store_by_real_clock as store
+from support.reserving import reserve_as_before
 from support.unit.cli_of_one_app import THERE, app, singleton_says, take
 
 __all__ = ["app", "singleton_says", "store", "take"]
@@ -36,7 +37,7 @@ def key(request, app, store):
     """The lock key of the run ``a``, which has just been published."""
     key = app.tasks["buy"].lock("anvil").key
     if request.param == "reserved":
-        store.reserve(key, Claimant("a", "publisher", 1), 60.0)
+        reserve_as_before(store, key, Claimant("a", "publisher", 1), 60.0)
     app.control.say["query_task"] = app.control.say["scheduled"] = {THERE: {}}
     return key
 

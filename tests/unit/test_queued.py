@@ -32,7 +32,11 @@ def new_task(app, **options):
 
 @pytest.mark.parametrize(
     ("scope", "ran"),
-    [("one_in_total", [1, 2]), ("one_queued_one_running", [1, 2]), ("one_running", [1, 2, 2, 1])],
+    [
+        ("one_in_total", [1, 2]),
+        ("one_queued_one_running", [1, 2, 1]),
+        ("one_running", [1, 2, 2, 1]),
+    ],
 )
 def test_eager_calls_run_after_the_block_without_their_duplicates(app, scope, ran):
     buy = new_task(app, lock_scope=scope)

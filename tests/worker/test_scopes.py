@@ -17,11 +17,11 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.publishing import revoked
-from celery_singleton_lock.publishing.reservations import reserved_key
 from redis_server import RedisServer
 from support.apps.worker_app import LOCK_KEYS, open_gate
 from support.asking import command
 from support.patience import patient
+from support.reserving import reserve_as_before
 from support.started.fault_proxy import FaultProxy
 from support.started.wiretap import wiretap
 from support.tasks.held_messages import held_queue, pass_on
@@ -44,9 +44,13 @@ from support.waiting import DEADLINE, wait_until
 from support.worker.tiers import QUICK, SLOW
 
 
+def arguments_of(task, label):
+    parameters = task._singleton_options.parameters
+    return label, *[None] * (len(parameters.names) - len(parameters.defaults) - 1)
+
+
 def key_of(task, label):
-    options = task._singleton_options
-    return reserved_key(options, options.key("singleton:", (label,), {}))
+    return task._singleton_options.key("singleton:", (label,), {})
 
 
 @pytest.fixture
@@ -54,8 +58,7 @@ def is_free(label):
     """Whether nothing is reserved or held for the label any more."""
 
     def is_free(task):
-        store = AppLocks.of(task.app).store
-        return lambda: store.holder(key_of(task, label)) is None
+        return lambda: task.holder(*arguments_of(task, label)) is None
 
     return is_free
 
@@ -369,7 +372,7 @@ def test_an_expired_message_releases_the_reservation(publish, is_free):
 
 def test_a_message_of_an_unregistered_task_releases_the_reservation(app, worker, label, is_free):
     key = key_of(hold_once, label)
-    AppLocks.of(app).store.reserve(key, Claimant("gone", "publisher", 1), 60.0)
+    reserve_as_before(AppLocks.of(app).store, key, Claimant("gone", "publisher", 1), 60.0)
 
     app.send_task("gone", task_id="gone", queue=worker.worker_queue, headers={RESERVED: key})
 
@@ -433,7 +436,7 @@ def test_a_reservation_made_by_an_older_release_is_released_when_the_run_starts(
     for bucket in (0, 1):  # one is not the lock's own
         key = f"singleton:{{{bucket}}}:1:worker_app.older:{label}"
         task_id = f"{label}-{bucket}"
-        AppLocks.of(app).store.reserve(key, Claimant(task_id, "publisher", 1), 60.0)
+        reserve_as_before(AppLocks.of(app).store, key, Claimant(task_id, "publisher", 1), 60.0)
 
         result = return_at_once.apply_async(
             (f"{label}-{bucket}",),

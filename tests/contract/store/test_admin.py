@@ -14,6 +14,7 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
 )
 from celery_singleton_lock.locking.stores.scripts.constants import HANDED_OVER_FOR
+from support.reserving import reserve_as_before
 
 pytestmark = pytest.mark.quick
 
@@ -67,11 +68,11 @@ def test_a_held_lock_tells_its_holder_with_state_and_ttl(store):
 
 def test_each_state_is_told(store):
     queued = queued_key(KEY)
-    store.reserve(queued, Claimant("queued", "publisher", 1), LONG)
+    reserve_as_before(store, queued, Claimant("queued", "publisher", 1), LONG)
     take(store, "holder")
     take(store, "next", place=Place())
     store.release(KEY, "by-holder")
-    store.reserve(OTHER, Claimant("published", "publisher", 1), LONG)
+    reserve_as_before(store, OTHER, Claimant("published", "publisher", 1), LONG)
     take(store, "retried", THIRD)
     store.hold(THIRD, "by-retried", LONG)
     assert told(store)[THIRD].holder.state == "held"
@@ -170,7 +171,7 @@ def test_a_lock_that_is_released_by_force_goes_to_the_next_in_line(store):
 @pytest.mark.parametrize("keep", ["reserved", "kept"])
 def test_what_is_kept_for_a_run_is_released_by_force(store, keep):
     if keep == "reserved":
-        store.reserve(KEY, Claimant("a", "publisher", 1), LONG)
+        reserve_as_before(store, KEY, Claimant("a", "publisher", 1), LONG)
     else:
         take(store, "a")
         store.release(KEY, "by-a", at_least_for=LONG)
@@ -262,10 +263,10 @@ def test_an_heir_that_was_not_told_its_place_gets_the_lock_when_a_pause_ends(sto
 @alone_and_by_wildcard
 def test_a_pause_keeps_out_for_whom_the_lock_is_kept_and_the_lock_stays_kept(store, paused):
     store.pause(paused, "ann", 7, LONG)
-    assert store.reserve(KEY, Claimant("a", "publisher", 1), LONG).is_reserved
+    reserve_as_before(store, KEY, Claimant("a", "publisher", 1), LONG)
 
     assert take(store, "a").is_paused
-    assert store.reserve(KEY, Claimant("b", "publisher", 1), LONG).holder.task_id == "a"
+    assert store.holder(KEY).task_id == "a"
     store.resume(paused)
 
     assert take(store, "a").is_acquired

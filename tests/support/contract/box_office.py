@@ -53,7 +53,8 @@ class BoxOffice:
             return self.script.pop(0)(task) if self.script else order
 
         usual = {"base": SingletonTask, "lock_args": "event", "on_conflict": "wait"}
-        fixed = {"name": name, "lock_name": "events", "bind": True, "shared": False, "lazy": False}
+        usual["lock_name"] = "events"
+        fixed = {"name": name, "bind": True, "shared": False, "lazy": False}
         return self.app.task(**fixed, **usual | options)(body)
 
     def queued(self) -> int:

@@ -7,8 +7,8 @@ from celery import Celery, states
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.app.orphans import KeptLock, release_if_orphaned
-from celery_singleton_lock.locking.stores.base import Claimant
+from celery_singleton_lock.app.orphans import release_if_orphaned
+from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 
 KEY, TTL = "singleton:{7}:1:report:42", 30.0
@@ -37,29 +37,27 @@ def report():
 
 
 @pytest.mark.parametrize(
-    ("state", "is_stored", "up_for", "is_released"),
+    ("state", "up_for", "is_released"),
     [
-        (states.SUCCESS, True, None, False),  # it is no older than the server: a retry may come
-        (states.SUCCESS, True, 0.0, True),
-        (states.PENDING, False, 0.0, False),  # its data may come from another server
-        (states.SUCCESS, True, 1.0, True),
-        (states.FAILURE, True, 1.0, True),
-        (states.REVOKED, True, 1.0, True),
-        (states.RETRY, True, 9999.0, False),
-        (states.PENDING, True, 9999.0, False),
-        (states.PENDING, False, TTL - 1, False),  # nobody can know, so it has one ttl
-        (states.PENDING, False, TTL + 1, True),
+        (states.SUCCESS, None, False),  # it is no older than the server: a retry may come
+        (states.SUCCESS, 0.0, True),
+        (states.FAILURE, 1.0, True),
+        (states.REVOKED, 1.0, True),
+        (states.RETRY, 9999.0, False),
+        (states.PENDING, 9999.0, False),
     ],
 )
 def test_a_lock_kept_for_a_run_is_released_if_that_run_has_ended(
-    report, state, is_stored, up_for, is_released
+    report, state, up_for, is_released
 ):
-    locks, options = AppLocks.of(report.app), report._singleton_options
-    holder = locks.store.reserve(KEY, Claimant("theirs", "web", 7), 3600.0).holder
+    store = AppLocks.of(report.app).store
+    store.acquire(LockRequest(KEY, "a", TTL, Claimant("theirs", "web", 7)))
+    store.hold(KEY, "a", 3600.0)
+    store.release(KEY, "a")
     report.backend.store_result("theirs", None, state)
-    locks.store.up_for = up_for
+    store.up_for = up_for
 
-    kept = KeptLock(KEY, holder, holder.since, is_stored)
+    refusal = store.acquire(LockRequest(KEY, "b", TTL, Claimant("ours", "web", 8)))
 
-    assert release_if_orphaned(locks, report, options, kept) is is_released
-    assert (locks.store.holder(KEY) is None) is is_released
+    assert release_if_orphaned(report, report._singleton_options, KEY, refusal) is is_released
+    assert (store.holder(KEY) is None) is is_released

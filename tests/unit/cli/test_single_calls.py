@@ -7,8 +7,8 @@ import json
 import pytest
 
 from celery_singleton_lock import SingletonTask
-from celery_singleton_lock.inspection.descriptions import MOST_NAMED, short
-from celery_singleton_lock.testing import held, let_time_pass
+from celery_singleton_lock.inspection.descriptions import short
+from celery_singleton_lock.testing import held
 
 
 @pytest.fixture
@@ -95,44 +95,6 @@ def test_list_shows_a_queued_order_only_if_nothing_else_shows_its_lock(order, si
 
     assert at_opera in text
     assert at_gig not in text
-
-
-@pytest.mark.parametrize(
-    "options",
-    [
-        {"lock_scope": "one_in_total"},
-        {"lock_scope": "one_queued_one_running"},
-        {"lock_scope": "one_in_total", "on_conflict": "wait", "lock_duplicate_window": 600},
-    ],
-)
-def test_doctor_notes_overdue_reservations_and_does_not_fail_for_them(app, singleton_says, options):
-    @app.task(base=SingletonTask, name="sync", shared=False, **options)
-    def sync(shop): ...
-
-    lost = sync.delay(1)
-    sync.apply_async((2,), countdown=1800)
-    code, before = singleton_says("doctor", "--json")
-    let_time_pass(app, 900)
-    sync.apply_async((3,), expires=600)
-
-    later_code, after = singleton_says("doctor", "--json")
-
-    assert json.loads(before)["notes"] == []
-    (note,) = json.loads(after)["notes"]
-    assert "lost or slow" in note
-    assert f"singleton why {lost.id}" in singleton_says("doctor")[1]
-    assert later_code == code
-    assert not any(lost.id in concern for concern in json.loads(after)["concerns"])
-
-
-def test_doctor_names_only_the_oldest_of_many_overdue_calls(app, order, singleton_says):
-    ids = [order.delay("gig", buyer).id for buyer in range(MOST_NAMED + 30)]
-    let_time_pass(app, 900)
-
-    _, text = singleton_says("doctor")
-
-    assert [task_id for task_id in ids if task_id in text] == ids[:MOST_NAMED]
-    assert "30 more tasks" in text
 
 
 @pytest.mark.parametrize(("lock_args", "typed"), [("event", "gig"), (None, "evt_1")])

@@ -12,6 +12,7 @@ from celery_singleton_lock.features.delivery_limit import count_start
 from celery_singleton_lock.features.join import _stand_in_key
 from celery_singleton_lock.locking import keys
 from celery_singleton_lock.locking.stores.base import LockRequest, Window
+from celery_singleton_lock.locking.stores.calls import QueuedCall
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.memory.embedded import EmbeddedEndpoint, EmbeddedRedis
 from celery_singleton_lock.locking.stores.redis import RedisStore
@@ -20,6 +21,7 @@ from celery_singleton_lock.worker.backlog import record as backlog_record
 from support.fake_clock import FakeClock
 from support.key_kinds import REGISTERED, kinds_of
 from support.releases.left_in_redis import HOLDER, LOCK, PUBLISHED, SLOT, STATES, report
+from support.reserving import reserve
 
 NOW = 1_800_000_000
 DIGEST = "77c1" * 10
@@ -48,8 +50,12 @@ def with_backlog(store):
     store.run_operation(backlog_record.EXCHANGE, keys.backlogs_key("singleton:", "/"), **args)
 
 
-def reserved_at(key):
-    return lambda store: store.reserve(key, PUBLISHED, 120.0)
+def sent_twice(store):
+    queued = QueuedCall(keys.first_call_key(LOCK, DIGEST), seconds=120.0, patience=60.0, attempt=0)
+    first = PUBLISHED._replace(call=DIGEST)
+    store.reserve(LOCK, first, queued)
+    store.make_overdue(queued.call_key, first.task_id)
+    assert store.reserve(LOCK, first._replace(task_id="second"), queued).resend == 0
 
 
 SCENES = STATES | {
@@ -57,8 +63,7 @@ SCENES = STATES | {
     "only queued steps": only_queued_steps,
     "revoked": revoked,
     "with a backlog": with_backlog,
-    "a call is reserved": reserved_at(keys.first_call_key(LOCK, DIGEST)),
-    "a call is displaced": reserved_at(keys.displaced_key(LOCK, "published")),
+    "a call is reserved, and sent twice": sent_twice,
     "a start is counted": lambda store: count_start(
         store, keys.message_key(LOCK, "starts", DIGEST), "a", 600.0
     ),
@@ -175,7 +180,7 @@ def test_a_lock_shows_the_same_as_if_its_holders_had_renewed_it_for_so_long(scen
 
         assert shown_by(store) == shown_by(control)
     if not store.status(LOCK).waiting:  # in the control, nobody has renewed their places
-        ours, theirs = (each.reserve(LOCK, SLOT, 9.0) for each in (store, control))
+        ours, theirs = (reserve(each, LOCK, SLOT, 9.0) for each in (store, control))
         assert ours.is_reserved == theirs.is_reserved
 
 

@@ -25,11 +25,10 @@ from celery_singleton_lock import (
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.django import DjangoSingletonTask
-from celery_singleton_lock.locking.keys import queued_key
+from celery_singleton_lock.locking.keys import first_call_key, queued_key
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Reserved
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.options.lock_options import ignores_result
-from celery_singleton_lock.publishing import reservations
 from support import django_settings
 from support.fake_clock import FakeClock
 from support.unit.absent_store import AbsentStore
@@ -97,8 +96,7 @@ def starts(task, result, *args):
     options = task._singleton_options
     call = options.call_fingerprint(key_of(task, *args), args, {}, bool(task.ignore_result))
     claimant = Claimant(result.id, "celery@here", 1, call)
-    key = reserved_by(task, *args)
-    reserved = None if key == key_of(task, *args) else Reserved(key, options.lock_reservation_ttl)
+    reserved = Reserved(reserved_by(task, *args), options.longest_in_queue, 0, "message")
     store = AppLocks.of(task.app).store
     answer = store.acquire(
         LockRequest(key_of(task, *args), result.id, 60.0, claimant, reserved=reserved)
@@ -107,7 +105,10 @@ def starts(task, result, *args):
 
 
 def reserved_by(task, *args):
-    return reservations.reserved_key(task._singleton_options, key_of(task, *args))
+    """The key of the call's reservation: that of its lock, unless it has taken its own."""
+    key = key_of(task, *args)
+    own = first_call_key(key, task._singleton_options.call_digest(args, {}))
+    return own if AppLocks.of(task.app).store.holder(own) else queued_key(key)
 
 
 # what a second publish does ----------------------------------------------------------------------
@@ -618,7 +619,7 @@ def test_the_callers_own_headers_are_sent_too(app, sent):
     with app.connection_for_write() as connection:
         message = connection.SimpleQueue(app.conf.task_default_queue).get_nowait()
         assert message.headers["mine"] == 1
-        assert message.headers[RESERVED] == key_of(task, "anvil")
+        assert message.headers[RESERVED] == reserved_by(task, "anvil")
         message.requeue()
 
 
