@@ -11,6 +11,7 @@ import click
 from ..app.task_pauses import TaskPause, is_of_task
 from ..escaping import shorten, strip_quotes
 from ..inspection import Locks
+from ..inspection.calls import first_queued_calls
 from ..inspection.descriptions import (
     MOST_NAMED,
     as_data,
@@ -29,6 +30,7 @@ from ..inspection.why.obstacles import describe_holders, how_to_resume, how_to_u
 from ..inspection.why.search import Search
 from ..inspection.why.wanted import WantedRun
 from ..locking.keys import is_wildcard, lock_name_of
+from ..locking.stores.base import LockStatus
 from .common import EXIT_FAILURE, Subcommand, as_json, timeout
 from .lookup import describe_several, find_lock_name, match_locks, matching_names
 from .output import echo, echo_guess, echo_json
@@ -117,6 +119,7 @@ def _locks_named(
     locks = Locks(app)
     found, pauses, limited = survey(locks)
     tasks = {lock_name_of(status.key): status for status in limited}
+    found += [LockStatus(call.key, call.holder) for call in first_queued_calls(app, found)]
     in_use = {lock_name_of(status.key) for status in found} | {
         task_pause.lock_name for task_pause in pauses
     }

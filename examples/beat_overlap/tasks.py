@@ -1,4 +1,4 @@
-"""A periodic report: with the recipe, with the lock alone, and without a lock."""
+"""A periodic report: with a window, with the lock alone, and without a lock."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ app = Celery("beat_overlap.tasks")
 app.config_from_object("beat_overlap.celeryconfig")
 
 
-# The recipe has a window of one second, but here that is the whole interval.
+# With a window, each tick reaches a worker, where this example counts it.
 @app.task(base=SingletonTask, lock_duplicate_window=EVERY / 10, time_limit=600)
 def report(way: str, seconds: float) -> None:
-    """The recipe. Skipped if a run is in progress, or if one has already done this call's work."""
+    """Skipped if a run is in progress, or if one has already done this call's work."""
     write_report(way, seconds)
 
 

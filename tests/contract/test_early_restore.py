@@ -549,6 +549,7 @@ def test_an_entry_from_a_lost_connection_does_not_take_the_message_from_the_next
 
     new_worker().sweep()
 
+    second.waiting.write()
     assert left_in(client) == (0, 1, 0)
 
 
@@ -658,3 +659,25 @@ def test_a_worker_of_another_broker_restores_nothing(new_worker):
     EarlyRestoreStep(worker).start(worker)
 
     assert get_early_restore(worker) is None
+
+
+@pytest.mark.parametrize(("lock_ttl", "seconds"), [(None, 30), ("10s", 10), (1, 5), ("1h", 30)])
+@pytest.mark.parametrize("observers_ttl", [None, 10])
+def test_entries_lapse_after_the_ttl_of_their_own_worker(
+    client, new_worker, without_thread, lock_ttl, seconds, observers_ttl
+):
+    dead, observer = new_worker(lock_ttl=lock_ttl), new_worker(lock_ttl=observers_ttl)
+    dead.deliver(1)
+    dead.look()
+    dead.die()
+    (tag,) = listed(client)
+    client.zincrby("unacked_index", -60, tag)
+
+    client.zincrby(LIST, 4 - seconds, tag)
+    observer.sweep()
+    assert client.llen(QUEUE) == 0
+    client.zincrby(LIST, -4, tag)
+    observer.sweep()
+
+    (message,) = client.lrange(QUEUE, 0, -1)
+    assert json.loads(message)["headers"]["singleton_dead_workers"] == 1

@@ -64,7 +64,7 @@ def test_an_urgent_message_is_listed_by_the_thread_before_its_next_look(
 
 def test_a_new_worker_does_not_search_for_dead_ones_in_its_first_look(new_worker, monkeypatch):
     looks = []
-    monkeypatch.setattr(WaitingList, "_poll", lambda _, renews_all: looks.append(renews_all))
+    monkeypatch.setattr(WaitingList, "write", lambda _, renews_all=False: looks.append(renews_all))
     monkeypatch.setattr(redis_list, "POLL_INTERVAL", DEADLINE)
 
     new_worker()

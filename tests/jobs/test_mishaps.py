@@ -1,7 +1,8 @@
 """One mishap delays one call, and only for a minute (R15).
 
 The manual's recipes run on one Redis, with the default settings: a short ``visibility_timeout`` or
-``lock_reservation_ttl`` would hide what takes an hour. The guarantees list each "hour" below.
+``lock_reservation_ttl`` would hide what takes an hour. The recipes "unique", "one_ahead", "key_only",
+"window" and "default" have only the option that names their feature.
 """
 
 from __future__ import annotations
@@ -36,68 +37,80 @@ from support.worker.tiers import IN_CI, row
 # now     well before a lock would expire. For a retry, once that is due
 # minute  within a minute
 # after   once the process is no longer busy. For a queued call, that is the worker of its queue
-# heals   once a reservation of a minute has expired, counted from when the call was due
-# hour    once the reservation has expired
+# heals   a minute after the call was due: an equal call sends it again, or a held lock expires
 # lost    never, as in plain Celery
 # resend  it is lost too, but its caller can send it again a minute after it was due
 # error   delay() raises
 # fails   its body ends in the outage, and without a window Celery gives up on its result
 # ?       within a minute or after the visibility_timeout, because the task has no acks_late
 #
-# The other orders are those of other buyers. With the other recipes, they are equal calls.
+# The other orders are those of other buyers, and "key_only" has a lock for each. With the other
+# recipes, they are equal calls.
 TABLE = """
-where           recipe           killed         busy         purged     restart
-inside_delay    order            now/lost       now/after    now/now    now/error
-inside_delay    keyed_order      now/resend     now/after    now/now    now/error
-inside_delay    webhook          now/lost       now/after    now/now    now/error
-inside_delay    keyed_webhook    now/lost       now/after    now/now    now/error
-inside_delay    unique           hour/lost      after/after  now/now    now/error
-inside_delay    healing          heals/lost     after/after  now/now    now/error
-inside_delay    periodic         now/lost       now/after    now/now    now/error
-queued          order            -              now/after    now/lost   now/now
-queued          keyed_order      -              now/after    now/resend now/now
-queued          webhook          -              now/after    now/lost   now/now
-queued          keyed_webhook    -              now/after    now/lost   now/now
-queued          unique           -              after/after  hour/lost  now/now
-queued          healing          -              after/after  heals/lost now/now
-queued          periodic         -              now/after    now/lost   now/now
-just_received   order            now/minute     now/after    now/now    now/now
-just_received   keyed_order      now/minute     now/after    now/now    now/now
-just_received   webhook          now/minute     now/after    now/now    now/now
-just_received   keyed_webhook    now/minute     now/after    now/now    now/now
-just_received   unique           minute/minute  after/after  now/now    now/now
-just_received   healing          minute/minute  after/after  now/now    now/now
-just_received   periodic         now/?          now/after    now/now    now/now
-parked          order            now/minute     now/after    now/now    now/now
-parked          keyed_order      now/minute     now/after    now/now    now/now
-parked          webhook          now/minute     now/after    now/now    now/now
-parked          keyed_webhook    now/minute     now/after    now/now    now/now
-in_a_backlog    order            now/now        now/now      now/now    now/now
-in_a_backlog    keyed_order      now/now        now/now      now/now    now/now
-in_a_backlog    webhook          now/now        now/now      now/now    now/now
-in_a_backlog    keyed_webhook    now/now        now/now      now/now    now/now
-running         order            minute/minute  after/after  now/now    now/now
-running         keyed_order      minute/minute  after/after  now/now    now/now
-running         webhook          minute/minute  after/after  now/now    now/now
-running         keyed_webhook    minute/minute  after/after  now/now    now/now
-running         unique           minute/lost    after/after  now/now    now/fails
-running         healing          minute/lost    after/after  now/now    now/now
-running         periodic         minute/lost    after/after  now/now    now/fails
-finished        order            minute/now     after/now    now/now    now/now
-finished        keyed_order      minute/now     after/now    now/now    now/now
-finished        webhook          minute/now     after/now    now/now    now/now
-finished        keyed_webhook    minute/now     after/now    now/now    now/now
-finished        unique           minute/now     after/now    now/now    now/now
-finished        healing          minute/now     after/now    now/now    now/now
-finished        periodic         minute/now     after/now    now/now    now/now
-awaiting_retry  order            minute/minute  after/after  hour/lost  now/now
-awaiting_retry  releasing_order  now/minute     now/after    now/lost   now/now
-awaiting_retry  keyed_order      now/minute     now/after    now/resend now/now
-awaiting_retry  webhook          now/minute     now/after    now/lost   now/now
-awaiting_retry  keyed_webhook    now/minute     now/after    now/lost   now/now
-awaiting_retry  unique           minute/minute  after/after  hour/lost  now/now
-awaiting_retry  healing          minute/minute  after/after  heals/lost now/now
-awaiting_retry  periodic         now/minute     now/after    now/lost   now/now
+where           recipe           killed         busy         purged        restart
+inside_delay    order            now/resend     now/after    now/now       now/error
+inside_delay    keyed_order      now/resend     now/after    now/now       now/error
+inside_delay    webhook          now/lost       now/after    now/now       now/error
+inside_delay    keyed_webhook    now/lost       now/after    now/now       now/error
+inside_delay    unique           heals/heals    after/after  now/now       now/error
+inside_delay    one_ahead        heals/heals    after/after  now/now       now/error
+inside_delay    key_only         now/resend     now/after    now/now       now/error
+inside_delay    default          now/lost       now/after    now/now       now/error
+inside_delay    window           now/lost       now/after    now/now       now/error
+queued          order            -              now/after    now/resend    now/now
+queued          keyed_order      -              now/after    now/resend    now/now
+queued          webhook          -              now/after    now/lost      now/now
+queued          keyed_webhook    -              now/after    now/lost      now/now
+queued          unique           -              after/after  heals/heals   now/now
+queued          one_ahead        -              after/after  heals/heals   now/now
+queued          key_only         -              now/after    now/resend    now/now
+queued          default          -              now/after    now/lost      now/now
+queued          window           -              now/after    now/lost      now/now
+just_received   order            now/minute     now/after    now/now       now/now
+just_received   keyed_order      now/minute     now/after    now/now       now/now
+just_received   webhook          now/minute     now/after    now/now       now/now
+just_received   keyed_webhook    now/minute     now/after    now/now       now/now
+just_received   unique           minute/minute  after/after  now/now       now/now
+just_received   one_ahead        minute/minute  after/after  now/now       now/now
+just_received   key_only         now/minute     now/after    now/now       now/now
+just_received   default          now/?          now/after    now/now       now/now
+just_received   window           now/?          now/after    now/now       now/now
+parked          order            now/minute     now/after    now/now       now/now
+parked          keyed_order      now/minute     now/after    now/now       now/now
+parked          webhook          now/minute     now/after    now/now       now/now
+parked          keyed_webhook    now/minute     now/after    now/now       now/now
+in_a_backlog    order            now/now        now/now      now/now       now/now
+in_a_backlog    keyed_order      now/now        now/now      now/now       now/now
+in_a_backlog    webhook          now/now        now/now      now/now       now/now
+in_a_backlog    keyed_webhook    now/now        now/now      now/now       now/now
+running         order            minute/minute  after/after  now/now       now/now
+running         keyed_order      minute/minute  after/after  now/now       now/now
+running         webhook          minute/minute  after/after  now/now       now/now
+running         keyed_webhook    minute/minute  after/after  now/now       now/now
+running         unique           minute/lost    after/after  now/now       now/fails
+running         one_ahead        minute/minute  after/after  now/now       now/fails
+running         key_only         now/lost       now/after    now/now       now/now
+running         default          minute/lost    after/after  now/now       now/fails
+running         window           minute/lost    after/after  now/now       now/fails
+finished        order            minute/now     after/now    now/now       now/now
+finished        keyed_order      minute/now     after/now    now/now       now/now
+finished        webhook          minute/now     after/now    now/now       now/now
+finished        keyed_webhook    minute/now     after/now    now/now       now/now
+finished        unique           minute/now     after/now    now/now       now/now
+finished        one_ahead        minute/now     after/now    now/now       now/now
+finished        key_only         now/now        now/now      now/now       now/now
+finished        default          minute/now     after/now    now/now       now/now
+finished        window           minute/now     after/now    now/now       now/now
+awaiting_retry  order            minute/minute  after/after  heals/resend  now/now
+awaiting_retry  releasing_order  now/minute     now/after    now/resend    now/now
+awaiting_retry  keyed_order      now/minute     now/after    now/resend    now/now
+awaiting_retry  webhook          now/minute     now/after    now/lost      now/now
+awaiting_retry  keyed_webhook    now/minute     now/after    now/lost      now/now
+awaiting_retry  unique           minute/minute  after/after  heals/heals   now/now
+awaiting_retry  one_ahead        now/minute     now/after    now/lost      now/now
+awaiting_retry  key_only         now/minute     now/after    now/resend    now/now
+awaiting_retry  default          now/minute     now/after    now/lost      now/now
+awaiting_retry  window           now/minute     now/after    now/lost      now/now
 """
 #: A second mishap during the recovery. The cells count from the second one, for each recipe with
 #: ``acks_late``.
@@ -115,7 +128,7 @@ SECONDS["heals"] = mishaps.RETRY_DELAY + SECONDS["minute"] + SECONDS["now"]
 #: Seconds for which a test watches what must not happen.
 WATCHED_FOR = 3.0
 #: These wait for no expiry. They get the usual deadline, because a fault in them takes an hour.
-FAST = ("queued", "purged"), ("just_received", "busy")
+FAST = ("queued", "busy"), ("just_received", "busy")
 AT_NIGHT = pytest.mark.nightly(part="mishaps")
 #: Orders that have a plain task ship the ticket: as a link, or in their own place.
 HANDING_OVER = dict.fromkeys(("linked_order", "replaced_order"), RECIPES["keyed_order"])
@@ -203,10 +216,8 @@ def test_one_mishap_delays_one_call(new_scene, where, mishap, cells):
         watch(scene, cells, {**limits, "after": limits["now"]})
     assert notes("overlaps") == []
     assert scene.one is None or scene.one.container.status == "running"
-    for name, (others, this) in cells.items():
+    for name, (_, this) in cells.items():
         assert bool(notes(f"{name} has raised")) == (this == "error")
-        if others == "hour":
-            assert scene.shop.app.tasks[name].holder("concert", "this").ttl_left > 3000
         # The manual names this gap, in which no success is recorded.
         may_run_again = (where, mishap) == ("finished", "killed")
         if scene.shop.app.tasks[name].lock_duplicate_window and not may_run_again:
@@ -232,7 +243,7 @@ def test_a_buyer_who_keeps_clicking_gets_the_ticket_of_a_lost_order(new_scene, w
         ids.append(mishaps.publish(task, "this"))
         time.sleep(0.5)
 
-    assert set(ids) == {scene.this[task.name], ids[-1]}
+    assert set(ids) == {scene.this[task.name]}
     assert scene.shop.notes("keyed_order has served") == ["this"]
 
 
@@ -261,31 +272,35 @@ def test_a_worker_that_exits_in_a_restart_leaves_its_calls_to_others(new_scene, 
 
 
 @pytest.mark.parametrize(
-    ("first_call", "served"), [("success", "first"), ("failure", "second"), ("revoke", "second")]
+    ("ending", "state", "plain_starts"),
+    [("success", states.SUCCESS, 1), ("failure", states.FAILURE, 1), ("retry", states.SUCCESS, 2)],
 )
-def test_a_unique_task_that_heals_itself_succeeds_once_if_its_message_was_only_slow(
-    new_scene, first_call, served
+def test_in_a_queue_that_is_ten_minutes_deep_a_call_starts_as_often_as_a_plain_one(
+    new_scene, ending, state, plain_starts
 ):
-    # Given a call that has been in its queue for more than a minute
-    scene = new_scene(["healing"])
-    (task,) = scene.tasks
-    worker = scene.start("one", "others", concurrency=1)
-    ids = {"first": mishaps.publish(task, "this", headers={"stop": first_call})}
-    time.sleep(task.lock_duplicate_window + 0.1)
+    # Given a call of each recipe that is made again each minute, for ten minutes
+    names = "unique", "one_ahead", "key_only", "order", "keyed_order"
+    scene = new_scene(names, retry_delay=1)
+    scene.send(ending)
     with scene.server.client(1) as store:
-        assert store.pexpire(task.lock("concert", "this").key, 0)
+        for _ in range(10):
+            for key in store.keys("singleton:*"):
+                store.pexpire(key, store.pttl(key) - 61_000)
+            for task in scene.tasks:
+                task_id = mishaps.publish(task, "this", headers={"stop": ending})
+                assert task_id == scene.this[task.name]
 
-    # When it is sent twice more, and then the queue is read
-    ids["second"] = mishaps.publish(task, "this")
-    assert mishaps.publish(task, "this") == ids["second"] != ids["first"]
-    if first_call == "revoke":
-        scene.shop.app.control.revoke(ids["first"])
-        worker.wait_for_log("flagged as revoked")
-    scene.shop.app.control.add_consumer("celery")
+    # When two workers reach them
+    workers = [scene.start(name, "celery", concurrency=2) for name in ("one", "other")]
 
-    # Then the work is done once
-    wait_until(lambda: set(map(scene.state, ids.values())) <= states.READY_STATES, "both end")
-    assert scene.shop.notes("healing has served") == [ids[served]]
+    def count_dropped():
+        return sum(worker.logs().count("has come first") for worker in workers)
+
+    wait_until(lambda: count_dropped() == 10 * len(names), "all spare messages have ended")
+    wait_until(lambda: all(map(scene.has_outcome, names)), "all calls have ended")
+    for name, task_id in scene.this.items():
+        assert scene.shop.notes(f"{name} starts") == [task_id] * plain_starts
+        assert scene.state(task_id) == state
 
 
 # --- an outage as a body with a key or a window ends ---

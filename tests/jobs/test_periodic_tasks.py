@@ -28,38 +28,28 @@ from support.servers import missing
 from support.unit.alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
 from support.worker.local_nodes import WORKERS
 
-IN_TOTAL = {"lock_scope": "one_in_total"}
+#: What the guide recommends for Sentry, and adds for a beat that has not imported the task.
+SHORT_WINDOW = {"lock_duplicate_window": 1, "time_limit": RECIPE["time_limit"]}
 COLUMNS = {
-    "short window": RECIPE,
-    "long window": LONG_WINDOW,
-    "one in total": IN_TOTAL,
-    "both": RECIPE | IN_TOTAL,
+    "recipe": RECIPE,
+    "with a short window": RECIPE | SHORT_WINDOW,
+    "with a long window": LONG_WINDOW,
+    "only a window": SHORT_WINDOW,
 }
+WITH_SCOPE = [column for column in COLUMNS if "lock_scope" in COLUMNS[column]]
+WITH_WINDOW = [column for column in COLUMNS if "lock_duplicate_window" in COLUMNS[column]]
 #: Row → column → what goes wrong. In all other cells, at most one old tick catches up, and the
 #: first tick that is due once the lock is free does run. The guide's advice follows from this.
 FAULTS = {
-    "You also send the task yourself": {"long window": "skips ticks"},
-    "A run fails, and is retried later": {"one in total": "skips ticks", "both": "skips ticks"},
-    "Two beats run": {
-        "short window": "runs too often",
-        "one in total": "runs too often",
-        "both": "runs too often",
-    },
-    "The workers are down, and the task keeps failing": {
-        "short window": "runs old ticks",
-        "long window": "runs old ticks",
-    },
-    "Beat's clock is several intervals behind": {
-        "short window": "skips ticks",
-        "long window": "skips ticks",
-        "both": "skips ticks",
-    },
+    "You also send the task yourself": {"with a long window": "skips ticks"},
+    "A run fails, and is retried later": dict.fromkeys(WITH_SCOPE, "skips ticks"),
+    "Two beats run": dict.fromkeys(COLUMNS.keys() - {"with a long window"}, "runs too often"),
+    "The workers are down, and the task keeps failing": {"only a window": "runs old ticks"},
+    "Beat's clock is several intervals behind": dict.fromkeys(WITH_WINDOW, "skips ticks"),
     "Beat's clock is several intervals ahead, and the workers are down": {
-        "short window": "runs old ticks",
-        "long window": "runs old ticks",
+        "only a window": "runs old ticks"
     },
-    "The locks' Redis is down": {"one in total": "runs old ticks"},
-    "The queue is purged": {"one in total": "skips ticks", "both": "skips ticks"},
+    "The locks' Redis is down": {"recipe": "runs old ticks"},
 }
 SCHEDULERS = {
     "celery": "celery.beat:PersistentScheduler",
@@ -98,7 +88,7 @@ def test_each_cell_by_a_stopped_clock(new_site, row, column):
         happen(site, **variant)
 
         assert verdict(site) == expected(row, column), variant
-        assert site.longest_queue in (None, DOWNTIME if "window" in column else 1)
+        assert site.longest_queue in (None, DOWNTIME // 2 if column in WITH_SCOPE else DOWNTIME)
 
 
 @pytest.mark.parametrize(
@@ -128,7 +118,7 @@ def test_the_recipe_with_a_real_scheduler(request, tmp_path_factory, row, packag
         missing("This needs pip install --group schedulers")
     happen, variant, *_ = ROWS[row]
     nodes = request.node.stash.setdefault(WORKERS, [])
-    column = "long window" if row == "Two beats run" else "short window"
+    column = "with a long window" if row == "Two beats run" else "recipe"
     new_folder = partial(tmp_path_factory.mktemp, "site")
     with ExitStack() as stack:
         site = RealSite(SCHEDULERS[package], COLUMNS[column], stack, new_folder, nodes)
@@ -143,7 +133,7 @@ def test_sentry_gets_ok_for_a_skipped_tick_until_the_run_is_past_its_time_limit(
     exec((ROOT / "examples" / "monitoring" / "sentry_check_ins.py").read_text("utf-8"), handler)
     request.addfinalizer(partial(lock_refused.disconnect, handler["end_check_in"]))
     check_in = handler["capture_checkin"] = Mock()
-    site = new_site(RECIPE)
+    site = new_site(SHORT_WINDOW)
     site.plan(duration=12)  # and this pool enforces no time limit
     site.start_worker(2)
     headers = {"sentry-monitor-slug": "prices", "sentry-monitor-check-in-id": "7"}

@@ -165,6 +165,18 @@ def paste(site):
     return paste
 
 
+def test_a_queued_call_is_shown_and_its_command_releases_it(site, paste):
+    send = "from admin_site.tasks import sync; print(sync.delay().id)"
+    task_id = site.run("django", "shell", "--command", send).split()[-1]
+    visitor = site.visitor("viewer")
+
+    row = by_name(visitor.get(LOCKS))["shop.sync"]
+
+    assert (row["state"], row["task"]) == ("reserved", task_id)
+    details(visitor, "shop.sync", f"Reserved for task {task_id}")
+    assert task_id not in paste("shop.sync", "release", "--yes")
+
+
 def test_the_commands_for_lines_limits_and_whole_tasks_work_when_they_are_pasted(site, paste):
     fill(site)
     site.send("shop.resize", "resize-1")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from functools import partial
 
 import celery
@@ -221,12 +222,12 @@ def test_a_worker_lists_its_messages_again_after_a_lost_connection(
 
 
 @pytest.mark.parametrize("rejects", [True, False])
-def test_a_running_call_stays_listed_only_with_reject_on_worker_lost_and_at_its_first_delivery(
+def test_a_running_call_stays_listed_only_with_reject_on_worker_lost(
     start_worker, kill_settings, sender, client, history, new_label, rejects
 ):
     settings = {"task_acks_late": True, "task_reject_on_worker_lost": rejects}
     first, again = new_label(), new_label()
-    sender.send_task(hold.name, (again,))
+    redelivered = sender.send_task(hold.name, (again,))
     with sender.connection() as connection:
         connection.default_channel.basic_get(kill_settings["task_default_queue"]).requeue()
     running = sender.send_task(hold.name, (first,))
@@ -236,12 +237,34 @@ def test_a_running_call_stays_listed_only_with_reject_on_worker_lost_and_at_its_
 
     # Once a later message is listed, the worker has had a look since these two started.
     delayed = sender.send_task(debounced.name, (new_label(), 1), countdown=1800)
-    expected = {delayed.id, running.id} if rejects else {delayed.id}
+    expected = {delayed.id, running.id, redelivered.id} if rejects else {delayed.id}
     wait_until(lambda: listed(client) == expected, "these are listed, and no others")
 
     open_gate(first, again)
     wait_until(lambda: listed(client) == {delayed.id}, "the end of a run removes its entry")
     wait_until(lambda: not hold.holder(first) and not hold.holder(again), "both have ended")
+
+
+@SLOW
+def test_a_running_call_returns_within_its_ttl_until_two_workers_have_died_with_it(
+    start_worker, kill_settings, sender, client, history, label
+):
+    settings = kill_settings | {"task_acks_late": True, "task_reject_on_worker_lost": True}
+    settings["singleton_lock_ttl"] = 10
+    sender.send_task(hold.name, (label,))
+    worker = start_worker(**settings)
+    history.wait_for_starts(label)
+
+    for starts in 2, 3:
+        heir = start_worker(**settings)
+        wait_until(lambda: listed(client), "it is listed")
+        worker.kill()
+        killed_at = time.monotonic()
+        assert history.wait_for_starts(label, count=starts)[-1].start - killed_at < 13
+        worker = heir
+
+    wait_until(lambda: not listed(client), "it is left to the visibility timeout")
+    open_gate(label)
 
 
 @pytest.mark.by_version

@@ -14,6 +14,7 @@ from kombu.exceptions import OperationalError
 
 from celery_singleton_lock import DuplicateTaskError, LockHeldError
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.locking.keys import first_call_key, key_digest
 from celery_singleton_lock.locking.stores.base import Claimant
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.publishing import revoked
@@ -57,7 +58,7 @@ def key_of(task, label):
 def is_free(label):
     """Whether nothing is reserved or held for the label any more."""
 
-    def is_free(task):
+    def is_free(task, label=label):
         return lambda: task.holder(*arguments_of(task, label)) is None
 
     return is_free
@@ -224,21 +225,18 @@ def test_a_run_that_another_hook_refuses_releases_the_reservation(publish, is_fr
 
 
 def test_a_retry_with_other_arguments_reserves_the_new_lock_and_both_end_up_free(
-    worker, publish, history, label, new_label
+    worker, publish, history, label, new_label, is_free
 ):
     other = new_label()
     first = publish(retry_elsewhere, other)
     history.wait_for_starts(label)
-    store = AppLocks.of(retry_elsewhere.app).store
-    wait_until(lambda: store.holder(key_of(retry_elsewhere, other)), "the other is reserved")
+    wait_until(lambda: not is_free(retry_elsewhere, other)(), "the other is reserved")
     open_gate(label)
     pass_on(label, worker)
 
     history.wait_for_starts(other)
-    wait_until(
-        lambda: not any(store.holder(key_of(retry_elsewhere, name)) for name in (label, other)),
-        "both are free",
-    )
+    for name in label, other:
+        wait_until(is_free(retry_elsewhere, name), "it is free")
     assert first.get(timeout=DEADLINE) in (label, other)  # both of its attempts succeed
 
 
@@ -304,7 +302,7 @@ def test_a_run_cancelled_by_a_lost_connection_keeps_its_reservation(
     assert task.apply_async((label,), queue=worker.worker_queue).holder.task_id == first.id
     key, store = key_of(task, label), AppLocks.of(task.app).store
     open_gate(label)  # the broker delivers it again, at once or after its visibility timeout
-    store.cancel(key, first.id)
+    store.cancel(first_call_key(key, key_digest(key)), first.id)
 
 
 @SLOW

@@ -42,6 +42,8 @@ from ..base_request import BaseRequest
 RETURNS_AFTER = 30.0
 #: The least that it shortens that to, because living workers must have time to renew their entries.
 SOONEST_RETURN = 5.0
+#: How many times a worker renews all its entries within that time.
+ROUNDS = 3
 #: Seconds between two looks at which messages have come and gone here.
 POLL_INTERVAL = 1.0
 #: Seconds from an urgent message to the next look, which serves all that have come meanwhile.
@@ -102,7 +104,7 @@ class WaitingList:
     ) -> None:
         self._dated_back = RETURNS_AFTER - returns_after
         #: Seconds after which this worker renews all its entries.
-        self._round = returns_after / 3
+        self._round = returns_after / ROUNDS
         self._on_lapse = on_lapse
         self._refusals = refusals
         #: Delivery tag → request, for the listed messages, in the order of their arrival.

@@ -6,6 +6,7 @@ from contextlib import ExitStack, suppress
 from types import SimpleNamespace
 
 import pytest
+from celery import Celery
 from kombu import Connection, Consumer, Queue
 from redis.exceptions import NoPermissionError
 
@@ -44,7 +45,8 @@ def request_for(tag):
 class Worker:
     """What Celery's consumer has of one connection, and the messages that it has fetched."""
 
-    def __init__(self, server, queue, transport_options):
+    def __init__(self, server, queue, lock_ttl, transport_options):
+        self.app = Celery(set_as_current=False, changes={"singleton_lock_ttl": lock_ttl})
         self.server = server
         self.queue = queue
         self.connection = Connection(server.url(), transport_options=transport_options)
@@ -86,7 +88,7 @@ class Worker:
 
     def look(self):
         """Let the list's thread renew its entries, and look for those of dead workers."""
-        self.waiting._poll(renews_all=True)
+        self.waiting._renew_all()
 
     def sweep(self):
         """Look for the messages of dead workers, and restore them."""
@@ -137,10 +139,11 @@ class Worker:
 @pytest.fixture
 def new_worker(private_server, monkeypatch):
     monkeypatch.setattr(redis_list, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(redis_list, "ROUNDS", 300)
     with ExitStack() as stack:
 
-        def new_worker(queue=None, **transport_options):
-            worker = Worker(private_server, queue or Queue(QUEUE), transport_options)
+        def new_worker(queue=None, lock_ttl=None, **transport_options):
+            worker = Worker(private_server, queue or Queue(QUEUE), lock_ttl, transport_options)
             stack.callback(worker.connection.close)
             stack.callback(worker.waiting.close)
             return worker
@@ -153,6 +156,7 @@ def without_thread(new_worker, monkeypatch):
     """Workers look only when a test says so, and take no slow test for an outage of the broker."""
     monkeypatch.setattr(WaitingList, "_run", lambda _: None)
     monkeypatch.setattr(redis_list, "POLL_INTERVAL", DEADLINE)
+    monkeypatch.setattr(redis_list, "ROUNDS", 1 / DEADLINE)
 
 
 @pytest.fixture

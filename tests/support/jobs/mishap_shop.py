@@ -34,7 +34,8 @@ def wait_at_gate(name, task_id):
 
 def work(self, event, who):
     stop = self.request.get("stop")
-    with Path(app.conf.folder, f"{self.name} runs").open("a") as running:
+    note(f"{self.name} starts", self.request.id)
+    with Path(app.conf.folder, f"{self.lease.key[-40:]} runs").open("a") as running:
         try:
             fcntl.flock(running, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a kill frees it too
         except BlockingIOError:
@@ -46,7 +47,7 @@ def work(self, event, who):
         if stop == "failure":
             raise ValueError("declined")
         # These calls are different work once they are a second apart, so each one counts.
-        work = self.request.id if self.name in ("periodic", "healing") else who
+        work = self.request.id if self.name == "window" else who
         note(f"{self.name} has served", work)
     if self.name == "replaced_order":
         raise self.replace(ship.si(self.name))

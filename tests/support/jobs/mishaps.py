@@ -12,13 +12,13 @@ from celery_singleton_lock import locks
 from support.lapsing import LIST
 from support.waiting import DEADLINE, wait_until
 
-SLOTS = 8
+SLOTS = 10
 #: Seconds for which Redis is down.
 OUTAGE = 3.0
 #: Seconds until a retry is due, in which the mishap has to begin.
 RETRY_DELAY = 8.0
 #: How many calls are ahead of one in a backlog. A worker keeps 50, and fetches 4 for each slot.
-AHEAD = 100
+AHEAD = 120
 
 
 class Scene:
@@ -247,8 +247,8 @@ class Scene:
 
 
 def publish(task, buyer, **options):
-    """Send a call for the one lock of a task. Only different orders share one: others are equal."""
-    who = buyer if task.lock_args else "this"
+    """Send a call of a task. Only orders differ from buyer to buyer: other calls are equal."""
+    who = buyer if task.lock_args or task.name == "key_only" else "this"
     result = task.apply_async(("concert", who), **options)
     result.backend.remove_pending_result(result)
     result.backend = None

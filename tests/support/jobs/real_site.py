@@ -53,7 +53,12 @@ class RealSite(Site):
             "beat_max_loop_interval": 1,
             "interval": SECONDS,
             "recipe": {
-                **{name: seconds * SECONDS / INTERVAL for name, seconds in recipe.items()},
+                **recipe,
+                **{
+                    name: recipe[name] * SECONDS / INTERVAL
+                    for name in recipe.keys() - {"lock_scope"}
+                },
+                "lock_reservation_ttl": 60 * SECONDS / INTERVAL,
                 "default_retry_delay": RETRY_DELAY * SECONDS,
             },
         }

@@ -108,3 +108,31 @@ def test_the_lock_of_a_task_with_a_key_is_found_without_its_other_arguments(
 
     with held(hook.lock("gig", "evt_1", {})) as holder:
         assert holder.task_id in singleton_says("holder", "hook", typed, "--json")[1]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"lock_scope": "one_in_total"},
+        {"lock_scope": "one_in_total", "lock_args": "shop", "on_conflict": "skip"},
+        {"lock_scope": "one_in_total", "lock_args": "shop", "on_conflict": "wait"},
+        {"lock_scope": "one_queued_one_running"},
+        {"lock_idempotency_key": "shop"},
+    ],
+    ids=str,
+)
+def test_each_command_shows_a_queued_call_and_it_can_be_released(
+    app, order, singleton_says, options
+):
+    @app.task(base=SingletonTask, name="sync", shared=False, **options)
+    def sync(shop, reason=""): ...
+
+    lost = sync.delay(17)
+
+    for words in ("holder", "sync", "17"), ("why", "sync"), ("list",):
+        code, said = singleton_says(*words)
+        assert (code, lost.id[:8] in said) == (0, True), said
+    assert "has not started yet" in singleton_says("why", lost.id)[1]
+    assert singleton_says("holder", "sync", "18")[0] == 1
+    assert singleton_says("release", short(sync.lock(17).key), "--yes")[0] == 0
+    assert not sync.delay(17).is_duplicate

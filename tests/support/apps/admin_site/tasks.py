@@ -47,6 +47,11 @@ def backup():
     NEVER.wait()
 
 
+@shared_task(base=SingletonTask, name="shop.sync", lock_scope="one_in_total")
+def sync():
+    """Stays in its queue."""
+
+
 @shared_task(name="shop.step")
 def step():
     NEVER.wait()

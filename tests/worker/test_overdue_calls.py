@@ -1,0 +1,112 @@
+"""Calls that are sent twice, on real workers, and in a deploy beside the last release."""
+
+from __future__ import annotations
+
+from itertools import pairwise, product
+
+import pytest
+from celery import states
+
+from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.locking.keys import first_call_key, key_digest, queued_key
+from support.apps.worker_app import open_gate
+from support.asking import command
+from support.tasks.resent_tasks import TASKS, define
+from support.waiting import DEADLINE, wait_until
+from support.worker.tiers import IN_CI, row
+
+INCLUDE = ["support.tasks.resent_tasks"]
+AT_NIGHT = pytest.mark.nightly(part="releases")
+
+
+def send_again(task, task_id, *args, **options):
+    """Make the call once more, as if a minute had passed."""
+    key = task.lock(*args).key
+    for reservation in queued_key(key), first_call_key(key, key_digest(key)):
+        AppLocks.of(task.app).store.make_overdue(reservation, task_id)
+    assert task.apply_async(args, **options).id == task_id
+
+
+@pytest.mark.parametrize("kind", ["redis", "quorum"])
+def test_of_ten_messages_on_two_workers_one_runs_and_its_failure_stays(
+    new_fleet, history, new_label, kind
+):
+    fleet = new_fleet(kind, include=INCLUDE, concurrency=4)
+    define(fleet.app)
+    calls = {name: new_label() for name in TASKS}
+    route = {"queue": fleet.app.amqp.queues[fleet.queue]}
+    ids = [fleet.publish(fleet.app.tasks[name], label, True)[0] for name, label in calls.items()]
+    for (name, label), task_id in list(zip(calls.items(), ids, strict=True)) * 9:
+        send_again(fleet.app.tasks[name], task_id, label, True, **route)
+    assert fleet.queued() == 30
+
+    fleet.start(2)
+    for label in calls.values():
+        history.wait_for_starts(label)
+    open_gate(*calls.values())
+
+    fleet.wait_for_log("another of its messages has come first", count=27)
+    assert [fleet.final_state(task_id) for task_id in ids] == [states.FAILURE] * 3
+    assert sorted(run.task_id for run in history.runs(*calls.values())) == sorted(ids)
+
+
+def test_the_message_that_runs_can_be_terminated_after_its_spare_has_ended(
+    new_fleet, history, label
+):
+    fleet = new_fleet(include=INCLUDE)
+    task = define(fleet.app).unique
+    (task_id,) = fleet.publish(task, label)
+    send_again(task, task_id, label, queue=fleet.queue)
+    fleet.start()
+    history.wait_for_starts(label)
+    fleet.wait_for_log("another of its messages has come first")
+
+    fleet.app.control.terminate(task_id)
+
+    wait_until(lambda: task.holder(label) is None, "its lock is free")
+    assert fleet.final_state(task_id) == states.REVOKED
+
+
+@pytest.mark.parametrize(
+    "readers", [row(IN_CI, "both"), row(AT_NIGHT, "new"), row(AT_NIGHT, "old")]
+)
+def test_a_deploy_with_queued_calls_of_both_releases(
+    new_fleet, release, history, new_label, readers
+):
+    # Given calls that each release has queued, and that the callers of both have repeated
+    fleet = new_fleet(include=INCLUDE, concurrency=3)
+    view = define(fleet.app).view
+    held = f"{fleet.queue}-held"
+    (old,) = fleet.start(release=release)
+    (new,) = fleet.start(task_default_queue=f"{fleet.queue}-new")
+    callers = {
+        "old": lambda name, label: view.delay(name, label, held).get(timeout=DEADLINE),
+        "new": lambda name, label: fleet.publish(fleet.app.tasks[name], label, queue=held)[0],
+    }
+    calls = {}
+    for name, first in product(TASKS, callers):
+        label = new_label()
+        task_id = callers[first](name, label)
+        assert [call(name, label) for call in callers.values()] == [task_id] * 2
+        if first == "new":
+            send_again(fleet.app.tasks[name], task_id, label, queue=held)
+        calls[label] = name, task_id
+
+    # When workers of one release or of both read them
+    open_gate(*calls)
+    for worker in {"both": [old, new], "new": [new], "old": [old]}[readers]:
+        command(fleet.app, worker.hostname(), "add_consumer", queue=held)
+
+    def count_endings():
+        endings = "succeeded in", "has come first", "has already succeeded"
+        lines = fleet.logs().splitlines()
+        return sum(any(map(line.__contains__, endings)) and "view[" not in line for line in lines)
+
+    # Then each call succeeds, no two runs overlap, and no order is done twice
+    wait_until(lambda: count_endings() >= len(calls) + len(TASKS), "all messages have ended")
+    for label, (name, task_id) in calls.items():
+        assert fleet.final_state(task_id) == states.SUCCESS
+        runs = history.runs(label)
+        assert all(earlier.end <= later.start for earlier, later in pairwise(runs))
+        assert len(runs) in ((1,) if name == "order" or readers == "new" else (1, 2))
+        wait_until(lambda n=name, its=label: not fleet.app.tasks[n].holder(its), "it is free")
