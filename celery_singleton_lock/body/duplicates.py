@@ -35,6 +35,7 @@ from ..messages.headers import (
 )
 from ..messages.timing import seconds_to_expiry
 from ..options.lock_options import LONGEST
+from ..publishing.reservations import reservation_headers
 from ..publishing.revoked import is_revoked, shortened
 from .finishing import is_about_to_release
 from .requeue import try_requeue
@@ -137,7 +138,8 @@ def _equal_waiting_call(run: Run, pause_left: float = 0.0) -> Holder | None:
             return None if run.must_not_be_skipped else replace(answer.holder, state="reserved")
         if not queued.rule_out(answer):
             return None  # a third call was quicker, and one run too many does no harm
-    run.headers[RESERVED] = answer.key
+    others = [other for other in reserved if other != answer.key]
+    run.headers.update(reservation_headers([answer.key, *others]))
     if pause_left and not reserved:
         run.headers[PAUSED] = 1
     return None

@@ -81,7 +81,7 @@ def passing_headers_to_retry(run: Run, call: Call | None) -> Iterator[None]:
 
 @contextmanager
 def keeping_for_retry(
-    run: Run, call: Call, headers: Any, eta: Any, countdown: float | None
+    run: Run, call: Call, headers: Any, eta: Any, countdown: float | None, throw: bool
 ) -> Iterator[None]:
     """While a retry is published, keep this run's lock or reservation for it.
 
@@ -95,6 +95,7 @@ def keeping_for_retry(
         headers: The headers that it is sent with.
         eta: When it is due; as for Celery's ``retry``.
         countdown: In how many seconds.
+        throw: Whether ``retry`` ends the body.
     """
     options = call.options
     if eta is None and countdown is None:
@@ -118,7 +119,7 @@ def keeping_for_retry(
         # Under "one_queued_one_running", a retry covers no new call. That would inherit its delay,
         # and have fewer attempts left.
         if is_one_in_total and call.is_to_be_reserved and can_reserve:
-            keys = [*_reserve(run, call, seconds), *keys]
+            keys = [*_reserve(run, call, seconds, throw), *keys]
             undo = partial(_undo_reservation, run, keys)
             stack.enter_context(if_failed(undo))
             stack.enter_context(if_held_back(run.task, run.id, undo))
@@ -147,11 +148,12 @@ def _keep_lock(run: Run, seconds: float) -> None:
         )
 
 
-def _reserve(run: Run, call: Call, seconds: float) -> list[str]:
+def _reserve(run: Run, call: Call, seconds: float, throw: bool) -> list[str]:
     """Reserve the retry, which is due in ``seconds``. Returns the key, if it can have one."""
     key = run.locks.address.key_prefix + call.key
     claimant = call.claimant(run.id, run.is_result_ignored, run.may_expire)
-    queued = call.queued(key, claimant, seconds, retries=run.retries + 1)
+    # Without throw, this attempt stores a result, which says nothing about the retry.
+    queued = call.queued(key, claimant, seconds, attempt=run.retries + 1 if throw else None)
     queued.ignores_holder = True  # a retry is never a duplicate
     queued.has_no_rival = False  # so that the key is known even if the answer is lost
     headers = run.task.request.headers  # by now, they say that this is a retry
@@ -166,7 +168,7 @@ def _reserve(run: Run, call: Call, seconds: float) -> list[str]:
         logger.warning(
             "%s. Could not reserve the retry, so a duplicate may be published before it runs", error
         )
-    return queued.possible_keys
+    return queued.possible_keys[:1]
 
 
 def _undo_reservation(run: Run, keys: list[str]) -> None:

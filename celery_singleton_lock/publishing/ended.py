@@ -35,13 +35,15 @@ watch_ready_results(_ready.append)
 
 def has_ended(task: Any, refusal: Reservation) -> bool:
     """Whether the result backend has the outcome of a run that is still reserved, or locked."""
-    if refusal.is_over or not refusal.is_stored:
+    is_in_queue = refusal.attempt is not None  # otherwise a worker of ours has it, or has had it
+    may_have_ended = refusal.is_running or is_in_queue
+    if not (may_have_ended and refusal.is_stored):
         return False
     task_id = refusal.holder.task_id
     unfinished_at = _UNFINISHED_AT.get(task)
     now = time.monotonic()
     is_recent = now - unfinished_at.get(refusal.key, -math.inf) < READ_AGAIN_AFTER
-    if is_recent and refusal.resend is None and task_id not in _ready:
+    if is_recent and not refusal.is_to_be_resent and task_id not in _ready:
         return False
     if len(unfinished_at) >= MOST_KEYS:
         unfinished_at.clear()

@@ -283,7 +283,7 @@ ASKED = {
     ),
     redis_store.line.DECLINE: lambda store: store.decline(KEY, "a"),
     redis_store.lease.HOLD: lambda store: store.hold(KEY, "a", 60.0),
-    redis_store.lease.RESERVE: lambda store: reserve(store, KEY, ME, QUEUED_CALL),
+    redis_store.lease.RESERVE: lambda store: store.reserve(KEY, ME, QUEUED_CALL),
     redis_store.lease.MAKE_OVERDUE: lambda store: store.make_overdue(KEY, "a"),
     redis_store.lease.RECORD_SUCCESS: lambda store: store.record_success(WINDOW, HOLDER),
     redis_store.lease.FIND_SUCCESS: lambda store: store.find_success(WINDOW),

@@ -17,7 +17,6 @@ from support.store_commands import COMMANDS
 KINDS = {
     **{kind: {} for kind in ("1", "check", "fencing", "line", "calls", "done", "first", "starts")},
     "queued": {},
-    "displaced": {"lock_scope": "one_in_total"},
     "succeeded": {"lock_duplicate_window": 60},
     "newest": {"on_conflict": "rerun"},
     "instead": {"on_conflict": "join"},

@@ -1,8 +1,8 @@
 """One mishap delays one call, and only for a minute (R15).
 
 The manual's recipes run on one Redis, with the default settings: a short ``visibility_timeout`` or
-``lock_reservation_ttl`` would hide what takes an hour. The recipes "unique", "one_ahead", "key_only",
-"window" and "default" have only the option that names their feature.
+``lock_reservation_ttl`` would hide what takes an hour. The recipes "unique", "one_ahead",
+"key_only", "window" and "default" have only the option that names their feature.
 """
 
 from __future__ import annotations

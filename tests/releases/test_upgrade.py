@@ -168,12 +168,13 @@ def test_a_success_covers_its_repeats_also_with_a_new_key_that_names_all_paramet
 
 
 @after("displaced_call")
-def test_a_displaced_call_does_not_displace_the_next_one(reopen):
+def test_a_displaced_call_runs_and_leaves_the_reservation_of_the_next_one(reopen):
     shop = reopen()
+    displaced = shop.id_of("the displaced")
     newest = shop.tasks["unique"].delay("gig")
 
     with shop.worker(ELSEWHERE):
-        assert shop.outcome(shop.id_of("the displaced")) == states.REVOKED
+        assert shop.outcome(displaced) == f"done by {displaced}"
 
     assert shop.tasks["unique"].holder("gig").task_id == newest.id
 

@@ -70,7 +70,7 @@ def test_a_repeat_of_a_success(shop, scope, how, label):
     send, answer = REPEATS[how]
     first = task.delay(label)
     ticket = first.get(timeout=DEADLINE)
-    call = task.si(label, "another payload")
+    call = task.si(label)
     other = task.si(f"{label}, another key")
 
     if answer == "skipped":
@@ -82,6 +82,21 @@ def test_a_repeat_of_a_success(shop, scope, how, label):
     assert (repeat.get(timeout=DEADLINE), repeat.state) == (ticket, "SUCCESS")
     has_first_id = (answer, scope) == ("first id", "one_in_total")
     assert (repeat.id == first.id) == repeat.is_duplicate == has_first_id
+
+
+@pytest.mark.parametrize("how", REPEATS)
+@pytest.mark.parametrize("scope", ["one_in_total", "one_running"])
+def test_a_repeat_with_other_arguments(shop, scope, how, label):
+    task = shop.tasks[scope]
+    send, _ = REPEATS[how]
+    first = task.delay(label)
+    first.get(timeout=DEADLINE)
+    call = task.si(label, "another payload")
+
+    with pytest.raises(Exception, match="other arguments") as raised:
+        send(call, task.si(f"{label}, another key")).get(timeout=DEADLINE)
+
+    assert first.id in str(raised.value)
 
 
 @pytest.mark.parametrize("scope", ["one_in_total", "one_running"])
@@ -109,14 +124,15 @@ def test_a_failure_runs_again_and_a_retry_keeps_its_id(shop, label):
     second.get(timeout=DEADLINE)
 
     assert not second.is_duplicate
-    assert task.delay(label).id == second.id
+    assert task.delay(label, "retry").id == second.id
 
 
 def test_a_repeat_of_a_running_call(shop, label):
     task = shop.tasks["one_in_total"]
 
     with held(task.lock(label, "one payload")) as running:
-        assert task.delay(label, "another").id == running.task_id
+        assert task.delay(label, "one payload").id == running.task_id
+        assert task.delay(label, "another").result.holder.task_id == running.task_id
 
 
 def test_a_repeat_of_a_call_that_backs_off(shop, label):
@@ -126,7 +142,7 @@ def test_a_repeat_of_a_call_that_backs_off(shop, label):
     if shop.conf.task_always_eager:
         let_time_pass(shop, 100)
 
-    assert task.delay(label).id == first.id
+    assert task.delay(label, "back off").id == first.id
 
 
 def test_a_repeat_of_a_task_that_ignores_its_results(shop, label):
@@ -175,7 +191,7 @@ def test_in_the_kit_a_queued_repeat_may_have_the_first_id(kit):
 
 def test_in_the_kit_a_queued_delivery_runs_after_one_that_fails(kit):
     with queued(kit):
-        results = [kit.tasks["one_running"].delay("evt", what) for what in ("fail", "a", "b")]
+        results = [kit.tasks["one_running"].delay("evt", what) for what in ("fail", "a", "a")]
 
     assert [result.state for result in results] == ["FAILURE", "SUCCESS", "SUCCESS"]
     assert results[1].get() == results[2].get()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from celery_singleton_lock import DuplicateTaskError, LeaseLostError
@@ -13,6 +15,7 @@ from support.apps.worker_app import (
     open_gate,
     stop_when_lost,
 )
+from support.asking import ask
 from support.patience import patient
 from support.waiting import DEADLINE, wait_until
 from support.worker.tiers import QUICK, SLOW, on_pools
@@ -90,6 +93,8 @@ def test_a_run_that_lost_its_lock_leaves_the_next_holder_alone(
     open_gate(gate)
     assert first.get(timeout=DEADLINE) == label
     wait_until(lambda: f"[{first.id}] lost its lease" in worker.logs(), "the loss is logged")
+    active = partial(ask, hold.app, worker.hostname(), "active")
+    wait_until(lambda: first.id not in str(active()), "its worker knows that it has ended")
 
     # Then the lock is still the second one's
     third = hold.apply_async((label,), queue=worker.worker_queue)

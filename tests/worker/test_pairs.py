@@ -411,6 +411,8 @@ def duplicates_are_not_published(it):
     features = it.calls[0].features
     sent = [call for call in it.calls if call.features == features and not call.is_duplicate]
     most = 1 if "one_in_total" in features else 2 if "one_queued" in features else math.inf
+    if "one_queued" in features:  # after a call of the other task, it is no longer the newest
+        most += sum(call.features != features and not call.is_duplicate for call in it.calls)
     yield from [call for call in sent if call.id != it.revoked][most:] if most < math.inf else ()
 
 

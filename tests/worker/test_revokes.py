@@ -189,6 +189,7 @@ def test_a_call_can_be_revoked_and_sent_again_while_the_store_is_down(
 
         assert second.get(timeout=DEADLINE) == FILE
         assert [run.task_id for run in history.runs(label)] == [second.id]
-        wait_until(lambda: task.holder(label) is None, "it has released its lock")
+        key = task.lock(label).key
+        wait_until(lambda: not fleet.locks.holders(key), "it has released its lock")
     finally:
         proxy.stop()

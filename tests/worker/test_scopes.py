@@ -14,7 +14,7 @@ from kombu.exceptions import OperationalError
 
 from celery_singleton_lock import DuplicateTaskError, LockHeldError
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.locking.keys import first_call_key, key_digest
+from celery_singleton_lock.locking.keys import first_call_key, key_digest, queued_key
 from celery_singleton_lock.locking.stores.base import Claimant
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.publishing import revoked
@@ -240,9 +240,7 @@ def test_a_retry_with_other_arguments_reserves_the_new_lock_and_both_end_up_free
     assert first.get(timeout=DEADLINE) in (label, other)  # both of its attempts succeed
 
 
-def test_a_run_that_exceeds_its_wait_timeout_releases_the_reservation(
-    publish, history, label, is_free
-):
+def test_a_run_that_exceeds_its_wait_timeout_releases_the_reservation(publish, history, label):
     publish(hold_one_ahead_impatiently)
     history.wait_for_starts(label)
     second = publish(hold_one_ahead_impatiently)
@@ -250,7 +248,9 @@ def test_a_run_that_exceeds_its_wait_timeout_releases_the_reservation(
     with pytest.raises(LockHeldError):
         second.get(timeout=DEADLINE)
 
-    wait_until(is_free(hold_one_ahead_impatiently), "nothing waits")
+    key = queued_key(key_of(hold_one_ahead_impatiently, label))
+    store = AppLocks.of(hold_one_ahead_impatiently.app).store
+    wait_until(lambda: store.holder(key) is None, "nothing waits")
 
 
 # runs that their worker stops --------------------------------------------------------------------
@@ -415,15 +415,13 @@ def test_one_of_several_equal_group_members_runs_and_the_others_are_skipped(work
     assert sum(isinstance(outcome, DuplicateTaskError) for outcome in outcomes) == 2
 
 
-def test_a_call_sent_with_send_task_is_a_duplicate_of_a_reserved_call(app, worker, label):
+def test_a_call_sent_with_send_task_passes_a_reserved_call(app, worker, label):
     first = hold_once.apply_async((label,), queue=held_queue(label))
 
     bypassing = app.send_task(hold_once.name, (label,), queue=worker.worker_queue)
 
-    with pytest.raises(DuplicateTaskError) as caught:
-        bypassing.get(timeout=DEADLINE)
-    assert caught.value.holder.task_id == first.id
     open_gate(label)
+    assert bypassing.get(timeout=DEADLINE) == label
     pass_on(label, worker)
     assert first.get(timeout=DEADLINE) == label
 

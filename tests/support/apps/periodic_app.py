@@ -65,7 +65,8 @@ def watch_ticks(**_):
         time.sleep(next(delays) * app.conf.interval)
         sent = now()
         result = send(*args, **kwargs)
-        database.rpush("sent", json.dumps([result.id, sent, os.getpid()]))
+        task_id = None if result.is_duplicate else result.id
+        database.rpush("sent", json.dumps([task_id, sent, os.getpid()]))
         return result
 
     prices.apply_async = send_and_note

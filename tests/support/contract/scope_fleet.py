@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from billiard.einfo import ExceptionInfo
 from billiard.exceptions import Terminated, WorkerLostError
-from celery import Celery, states
+from celery import Celery
 from celery.exceptions import Ignore
 from celery.signals import task_unknown
 from celery.worker import state as worker_state
@@ -25,12 +25,10 @@ from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body import conflict as contender
 from celery_singleton_lock.body import run as run_module
-from celery_singleton_lock.locking.keys import first_call_key, lock_of_call, sibling_key
+from celery_singleton_lock.locking.keys import first_call_key, queued_key
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.messages.delivery import note_consumer
-from celery_singleton_lock.messages.headers import HEADER as WAITING
-from celery_singleton_lock.messages.headers import Waiting
-from celery_singleton_lock.publishing import reservations
+from celery_singleton_lock.publishing import ended, reservations
 from celery_singleton_lock.worker.request import SingletonRequest
 from redis_server import RedisServer
 
@@ -39,7 +37,8 @@ from redis_server import RedisServer
 TICK = 3600.0
 #: In ticks.
 LOCK_TTL = 3
-RESERVATION_TTL = 6
+OVERDUE_AFTER = 2
+RESERVATION_LIVES = 6
 REQUEUE_DELAY = 1
 #: Seconds; a thread that does not answer for so long has a fault.
 LONGEST_ANSWER = 20.0
@@ -83,6 +82,7 @@ def in_ticks(monkeypatch: Any) -> None:
         monkeypatch.setattr(module, "requeue_delay", lambda requeues: REQUEUE_DELAY * TICK)
     monkeypatch.setattr(redis_store.lease, "DUE_FOR", TICK)
     monkeypatch.setattr(reservations, "RELEASE_TIMEOUT", 0.0)
+    monkeypatch.setattr(ended, "READ_AGAIN_AFTER", 0.0)
     monkeypatch.setattr(contender, "MAX_BLOCKING_WAIT", 0.0)
 
 
@@ -108,31 +108,9 @@ class Delivery:
         return self.message.headers["id"]
 
     @property
-    def is_reserved(self) -> bool:
-        """Whether it says that it has the lock's reservation."""
-        return reservations.RESERVED in self.message.headers and not self.has_own_key
-
-    @property
-    def has_own_key(self) -> bool:
-        """Whether it says that the call's own key was reserved for it instead."""
-        return bool(lock_of_call(self.message.headers.get(reservations.RESERVED)))
-
-    @property
-    def is_known_as_redelivered(self) -> bool:
-        """Whether that is so, or was before it was restored."""
-        waiting = self.message.headers.get(WAITING)
-        return self.is_redelivered or bool(waiting and waiting[2])
-
-    @property
-    def stands_in_line(self) -> bool:
-        """Whether it has a place there."""
-        return Waiting.from_headers(self.message.headers).place > 0
-
-    @property
-    def is_promised(self) -> bool:
-        """Whether its run was let in before, so that its policy may not end it (R5)."""
-        headers = self.message.headers
-        return self.is_redelivered or bool(headers["retries"]) or WAITING in headers
+    def attempt(self) -> tuple[str, int]:
+        """Its task id, and how often that has been retried."""
+        return self.task_id, self.message.headers["retries"]
 
 
 class Run(threading.Thread):
@@ -201,7 +179,9 @@ class Fleet:
             "fleet", set_as_current=False, broker="memory://", backend="cache+memory://"
         )
         self.app.conf.update(
-            singleton_store_url=server.url(), task_default_queue=f"fleet-{id(self)}"
+            singleton_lock_reservation_ttl=RESERVATION_LIVES * TICK,
+            singleton_store_url=server.url(),
+            task_default_queue=f"fleet-{id(self)}",
         )
         self.task = self.app.task(
             bind=True,
@@ -214,7 +194,7 @@ class Fleet:
             lock_scope=scope,
             on_conflict="skip" if scope == "one_in_total" else "wait",
             lock_ttl=LOCK_TTL * TICK,
-            lock_reservation_ttl=RESERVATION_TTL * TICK,
+            lock_reservation_ttl=OVERDUE_AFTER * TICK,
         )(_body)
         self.locks = AppLocks.of(self.app)
         # Time is not real here: leases are renewed with each tick.
@@ -240,7 +220,7 @@ class Fleet:
         self.now = 0
         options = self.task._singleton_options
         self.lock_key = options.key(self.locks.address.key_prefix, (self.number,), {})
-        self.reserved_key = reservations.reserved_key(options, self.lock_key)
+        self.reserved_key = queued_key(self.lock_key)
         self.own_key = first_call_key(self.lock_key, options.call_digest((self.number,), {}))
 
     def close(self) -> None:
@@ -260,20 +240,6 @@ class Fleet:
     def is_finished(self, task_id: str) -> bool:
         """Whether its outcome is stored."""
         return reservations.is_finished(self.task, task_id)
-
-    def has_body_ended(self, task_id: str) -> bool:
-        """Likewise, but the REVOKED of a discarded copy says nothing of the one that is running."""
-        return reservations.has_body_ended(self.task, task_id)
-
-    def has_succeeded(self, run: Run) -> bool:
-        """Whether SUCCESS is, and not of a message that came before this one: a retry's, say."""
-        meta = self.task.backend.get_task_meta(run.task_id, cache=False)
-        if meta["status"] != states.SUCCESS:
-            return False
-        stored_at = datetime.fromisoformat(str(meta["date_done"]))
-        if stored_at.tzinfo is None:
-            stored_at = stored_at.replace(tzinfo=timezone.utc)
-        return stored_at.timestamp() >= run.request.delivery.published_at
 
     def pass_tick(self, runs: list[Run]) -> None:
         """Let a tick pass, in which these renew their leases."""
@@ -314,12 +280,6 @@ class Fleet:
         """A worker of another release does not know the task."""
         kwargs = {"exc": KeyError(self.task.name), "name": self.task.name, "id": delivery.task_id}
         task_unknown.send(_Consumer(self.app), message=delivery.message, **kwargs)
-
-    def is_anybody_in_line(self) -> bool:
-        """Whether the lock's line has places."""
-        line = sibling_key(self.lock_key, "line")
-        names = (key.rpartition(":")[2] for key in self.client.keys(f"{line}:*"))
-        return any(name not in ("queue", "served", "wake") for name in names)
 
     def _delivery(self, message: Any) -> Delivery:
         headers = message.headers

@@ -41,6 +41,7 @@ class RealSite(Site):
         broker = stack.enter_context(RedisServer())
         self._store = stack.enter_context(RedisServer())
         self._database = stack.enter_context(broker.client())
+        times = recipe.keys() - {"lock_scope"}
         self._settings = {
             "broker_url": broker.url(),
             "result_backend": broker.url(),
@@ -54,10 +55,7 @@ class RealSite(Site):
             "interval": SECONDS,
             "recipe": {
                 **recipe,
-                **{
-                    name: recipe[name] * SECONDS / INTERVAL
-                    for name in recipe.keys() - {"lock_scope"}
-                },
+                **{name: recipe[name] * SECONDS / INTERVAL for name in times},
                 "lock_reservation_ttl": 60 * SECONDS / INTERVAL,
                 "default_retry_delay": RETRY_DELAY * SECONDS,
             },
@@ -108,8 +106,7 @@ class RealSite(Site):
         return self._database.llen("ticks")
 
     def purge(self):
-        while message := self._database.rpop("ticks"):
-            self._app.backend.mark_as_revoked(json.loads(message)["headers"]["id"])
+        self._database.delete("ticks")
 
     def wait_for_ticks(self, number):
         enough = len(self._ticks()) + number
@@ -126,7 +123,7 @@ class RealSite(Site):
         for beat in self._beats:
             beat.kill()
         ticks = self._ticks()
-        ids = [tick.task_id for tick in ticks]
+        ids = [tick.task_id for tick in ticks if tick.task_id]
         state = self._app.backend.get_state
         wait_until(lambda: READY_STATES.issuperset(map(state, ids)), "each tick has ended")
         bodies = []

@@ -55,7 +55,7 @@ def sent_twice(store):
     first = PUBLISHED._replace(call=DIGEST)
     store.reserve(LOCK, first, queued)
     store.make_overdue(queued.call_key, first.task_id)
-    assert store.reserve(LOCK, first._replace(task_id="second"), queued).resend == 0
+    assert store.reserve(LOCK, first._replace(task_id="second"), queued).is_to_be_resent
 
 
 SCENES = STATES | {

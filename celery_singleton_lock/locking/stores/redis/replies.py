@@ -86,7 +86,7 @@ def parse_refusal(answer: str, place: Place | None = None) -> Acquisition:
 def parse_reservation(answer: str, keys: Sequence[str]) -> Reservation:
     """Parse the answer of reserve.lua. ``keys`` are those that it had to choose from."""
     which, *numbers, id_length, worker_length, texts = answer.encode().split(b" ", 11)
-    is_reserved, pid, since_us, fencing_token, is_running, is_same_call, is_over, resend = numbers
+    is_reserved, pid, since_us, fencing_token, is_running, is_same_call, is_over, attempt = numbers
     id_end = int(id_length)
     worker_end = id_end + int(worker_length)
     task_id = texts[:id_end].decode()
@@ -103,7 +103,8 @@ def parse_reservation(answer: str, keys: Sequence[str]) -> Reservation:
         is_over=is_over == b"1",
         is_stored=UNSTORED not in call,
         is_sure=UNSURE not in call,
-        resend=None if resend == b"-" else int(resend),
+        attempt=int(attempt) if attempt else None,
+        is_to_be_resent=is_reserved == b"2",
         key=keys[int(which)],
         is_silent=is_running == b"2",
     )

@@ -29,12 +29,13 @@
 --          is the run that has succeeded, or has the lock or the reservation now:
 --            1     the key that the answer is about: 0 for lock, 1 for call_key, 2 for queued_key,
 --                  3 for record
---            2     1 if it is reserved for the asking run, else 0
+--            2     1 if it is reserved for the asking run; 2 if the caller has to send the holder's
+--                  message again; else 0
 --            3-5   the holder's pid, since in µs, and fencing token
 --            6     1 if a run has taken the lock; 2 if it has also stopped renewing it
 --            7     1 if the holder is the same call
 --            8     1 if the holder's last run has ended, and the key is only kept for some time
---            9     if the caller has to send the holder's message again: its retries. Else "-"
+--            9     the holder's own_attempt, if it has a reservation and gave one
 --            10-11 the lengths in bytes of the holder's task id and worker
 --            12    the holder's task id, worker and call, joined
 
@@ -60,14 +61,15 @@ local function key_number(key)
   return key == lock and "0" or key == call_key and "1" or key == queued_key and "2" or "3"
 end
 
-local function refuse(entry, resent_attempt)
+local function refuse(entry, is_to_be_resent)
   force_replication()
   local is_running = entry.state == "held" or entry.state == "guard"
   local is_same = is_same_call(entry.call, own_call)
     and not has_other_arguments(entry.key, entry.task_id, own_arguments)
-  return table.concat({key_number(entry.key), "0", entry.pid, entry.since_us, entry.fencing_token,
+  return table.concat({key_number(entry.key), is_to_be_resent and "2" or "0",
+    entry.pid, entry.since_us, entry.fencing_token,
     is_silent(entry) and "2" or is_running and "1" or "0", is_same and "1" or "0",
-    entry.kept_for == "time" and "1" or "0", resent_attempt or "-",
+    entry.kept_for == "time" and "1" or "0", entry.attempt or "",
     #entry.task_id, #entry.worker, entry.task_id .. entry.worker .. entry.call}, " ")
 end
 
@@ -145,7 +147,7 @@ if cover and (not needs_newest or is_newest(cover)) then
     redis.call("HSET", copies, "attempt", twin.attempt, "starter", "")
     redis.call("HSET", twin.key, "hold_ms", lives_ms, "overdue_ms", overdue_ms)
     return set_ttl(copies, string.format("%.0f", math.max(lives_ms, REMEMBERED_MS)))
-      or set_ttl(twin.key, lives_ms) or refuse(twin, twin.attempt)
+      or set_ttl(twin.key, lives_ms) or refuse(twin, true)
   end
 end
 
@@ -159,7 +161,7 @@ elseif has_no_rival and call_key and not (newest or holder) then
   key = call_key
 end
 local answer = table.concat({key_number(key), "1", own_pid, since_us, "0", holder and "1" or "0",
-  "1 0 -", #own_task_id, #own_worker, own_task_id .. own_worker}, " ")
+  "1 0", "", #own_task_id, #own_worker, own_task_id .. own_worker}, " ")
 if own_arrival_us and queued_key and twin and tonumber(since_us) < tonumber(twin.since_us) then
   force_replication()
   return answer  -- the twin came later, and keeps the key
