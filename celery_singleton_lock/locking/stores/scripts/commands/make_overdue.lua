@@ -5,5 +5,5 @@
 -- Returns  nothing
 
 if redis.call("HGET", lock, "task_id") == own_task_id then
-  redis.call("HSET", lock, "overdue_ms", redis.call("HGET", lock, "hold_ms") + 1)
+  redis.call("HSET", lock, "overdue_ms", redis.call("HGET", lock, "hold_ms"))
 end

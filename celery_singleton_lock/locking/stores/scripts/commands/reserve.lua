@@ -109,7 +109,7 @@ elseif not ignores_holder then
 end
 local needs_newest = queued_key and not yields_to_any
 local is_overdue = cover and cover.overdue_ms and not own_arrival_us
-  and redis.call("PTTL", cover.key) < cover.overdue_ms
+  and redis.call("PTTL", cover.key) <= cover.overdue_ms
 if cover and not is_overdue
   and not (needs_newest and (own_arrival_us or redis.call("EXISTS", line, line .. ":queue") > 0))
 then
