@@ -155,15 +155,17 @@ def _reserve(run: Run, call: Call, seconds: float, throw: bool) -> list[str]:
     # Without throw, this attempt stores a result, which says nothing about the retry.
     queued = call.queued(key, claimant, seconds, attempt=run.retries + 1 if throw else None)
     queued.ignores_holder = True  # a retry is never a duplicate
+    # Nor is it newer than the calls that have come since the run began, so it displaces none.
+    queued.yields_to_any = True
+    queued.arrival_us = round(run.own_lease.since * 1_000_000)
     queued.has_no_rival = False  # so that the key is known even if the answer is lost
     headers = run.task.request.headers  # by now, they say that this is a retry
     queued.arguments = compared_arguments(call.options, call.args, call.kwargs, headers)
     if not queued.possible_keys:
         return []
     try:
-        answer = run.locks.store.reserve(key, claimant, queued)
-        if not answer.is_reserved and queued.rule_out(answer):
-            run.locks.store.reserve(key, claimant, queued)
+        if not run.locks.store.reserve(key, claimant, queued).is_reserved:
+            return []
     except StoreError as error:
         logger.warning(
             "%s. Could not reserve the retry, so a duplicate may be published before it runs", error

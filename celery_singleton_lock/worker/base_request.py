@@ -226,6 +226,7 @@ class BaseRequest(ReportingRequest):
             call_key=reserved,
             seconds=options.longest_in_queue,
             patience=options.lock_reservation_ttl,
+            yields_to_any=True,  # it displaces no newer call
             ignores_holder=True,
             arguments=compared_arguments(options, self.args, self.kwargs, self.delivery.headers),
             arrival_us=0,

@@ -388,6 +388,18 @@ def test_a_value_that_is_changed_back(box_office, name, ran):
     assert office.ran == ran
 
 
+@pytest.mark.parametrize("lock_on_retry", ["hold", "release"])
+def test_a_retry_does_not_become_the_newest_call(box_office, lock_on_retry):
+    on = box_office(**TASKS["unique"], lock_on_retry=lock_on_retry)
+    off = on.define("off", **TASKS["unique"])
+    on.script = [retry]
+    on.buy.delay(*CALL)
+    off.delay(*CALL)
+    on.run()
+
+    assert not on.buy.delay(*CALL).is_duplicate
+
+
 # --- a worker without the package ---
 
 

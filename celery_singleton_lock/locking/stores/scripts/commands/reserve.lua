@@ -23,8 +23,7 @@
 -- ARGV  [covers_older]    1 if a success also covers the calls that were due before it started
 -- ARGV  [unfit_holder]    task id of a run that is no reason to refuse, if it has the lock
 -- ARGV  [unfit_twin]      the same, if it has the reservation
--- ARGV  [own_arrival_us]  if the call is in a worker, and waits for the lock: when it came there, or
---                         0 for now
+-- ARGV  [own_arrival_us]  if a worker asks: when the call came for the lock, or 0 for now
 -- Returns  words with spaces between them, because a client reads a table more slowly. The holder
 --          is the run that has succeeded, or has the lock or the reservation now:
 --            1     the key that the answer is about: 0 for lock, 1 for call_key, 2 for queued_key,
