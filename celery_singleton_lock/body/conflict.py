@@ -439,7 +439,7 @@ class ConflictHandler:
         return is_long_wait or is_with_itself(self._run, answer) or is_stopping
 
     def _is_kept_for_a_queued_run(self, answer: Acquisition) -> bool:
-        """Whether the lock is reserved for a queued run. With a limit, other seats may be free."""
+        """Whether the lock is kept for a queued run. With a limit, other seats may be free."""
         return answer.is_holder_queued and not self._run.options.terms.seats
 
     # --- carrying out the decision ---
