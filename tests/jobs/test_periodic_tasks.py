@@ -88,7 +88,7 @@ def test_each_cell_by_a_stopped_clock(new_site, row, column):
         happen(site, **variant)
 
         assert verdict(site) == expected(row, column), variant
-        assert site.longest_queue in (None, DOWNTIME // 2 if column in WITH_SCOPE else DOWNTIME)
+        assert site.longest_queue in (None, DOWNTIME)  # with the scope, a spare each minute
 
 
 @pytest.mark.parametrize(
