@@ -88,7 +88,12 @@ def test_each_cell_by_a_stopped_clock(new_site, row, column):
         happen(site, **variant)
 
         assert verdict(site) == expected(row, column), variant
-        assert site.longest_queue in (None, DOWNTIME)  # with the scope, a spare each minute
+        if site.longest_queue is not None:
+            # With the scope, they are one call, which is sent again each minute.
+            ticks, _ = site.finish()
+            calls = [tick for tick in ticks[:DOWNTIME] if tick.task_id]
+            assert site.longest_queue == DOWNTIME
+            assert len(calls) == (1 if column in WITH_SCOPE else DOWNTIME)
 
 
 @pytest.mark.parametrize(

@@ -96,6 +96,7 @@ local function does_work_of_call(entry)
   return yields_to_any or is_same_call(entry.call, own_call)
 end
 
+local needs_newest = queued_key and not yields_to_any
 local cover, holder
 if twin and not is_ours and twin.task_id ~= unfit_twin and does_work_of_call(twin) then
   cover = twin
@@ -103,10 +104,9 @@ elseif not ignores_holder then
   holder = read_briefly(lock)
   local is_fit = holder and holder.task_id ~= "" and holder.task_id ~= unfit_holder
     and not (own_arguments and holder.state == "handed_over")  -- its arguments are still unknown
-  local has_newer_twin = is_ours or (twin and queued_key and not yields_to_any)
+  local has_newer_twin = is_ours or (twin and needs_newest)
   cover = is_fit and not has_newer_twin and does_work_of_call(holder) and holder
 end
-local needs_newest = queued_key and not yields_to_any
 local is_overdue = cover and cover.overdue_ms and not own_arrival_us
   and redis.call("PTTL", cover.key) <= cover.overdue_ms
 if cover and not is_overdue
