@@ -37,6 +37,7 @@ from ..messages.headers import (
     OWN,
     PAUSED,
     RESERVED,
+    RESERVED_AT,
     Waiting,
     read_reserved_keys,
 )
@@ -343,8 +344,8 @@ class Run:
         """Remove the keys that were reserved for this run from its headers, and return them."""
         keys = read_reserved_keys(self.headers)
         del self.headers[RESERVED]
-        self.headers.pop(ALSO_RESERVED, None)
-        self.headers.pop(PAUSED, None)
+        for header in ALSO_RESERVED, RESERVED_AT, PAUSED:
+            self.headers.pop(header, None)
         return keys
 
     def cancel_reservation(self) -> None:

@@ -346,6 +346,7 @@ def _acquire_values(request: LockRequest) -> dict[str, Value]:
         values["keep_ms"] = to_ms(reserved.seconds)
         values["own_attempt"] = str(reserved.attempt)
         values["own_copy"] = reserved.message
+        values["reserved_us"] = str(reserved.since_us or "")
     if generation:
         values["rerun_task"] = generation.task_name
         values["asked_generation"] = str(generation.number)

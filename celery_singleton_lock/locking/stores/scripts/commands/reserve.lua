@@ -127,7 +127,7 @@ local function is_newest(entry)
   if should_be_in_line and not newest_call().last_in_line() then
     return false
   end
-  return not newest_call().is_other_call_in_line(twin.since_us)
+  return not newest_call().is_other_call_behind(twin)
 end
 
 local overdue_ms = string.format("%.0f", keep_ms - (due_in_ms or 0) - patience_ms)

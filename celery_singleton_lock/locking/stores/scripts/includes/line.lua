@@ -13,7 +13,7 @@
 --                             due_ms: when the run asks again, 0 if it is awake. served: what
 --                             <line>:served was when the run came. dozes: set while its process
 --                             dozes, to 2 if its first run has a limit or a rate; see dozing.lua.
---                             Expires when the place lapses
+--                             reserved_us: see newest_call.lua. Expires when the place lapses
 -- <line>:<owner token>:wake   list: gets the owner token and the lock key when the lock is handed
 --                             to the run; see also expiry.lua and rousing.lua
 -- <line>:roll-call            string: exists during a roll call; see rousing.lua

@@ -11,28 +11,43 @@
 
 local own_digest = string.match(own_call, "^[^+]*")  -- without its follow-up
 
--- When the last run in line came, in µs, and its call. Nil if no run is in line.
+-- The last run in line, with came_us, call and reserved_us; nil if there is none. Also the set of
+-- the task ids that the end of the line shows.
 local function last_in_line()
-  local came_us, call
+  local last, task_ids = nil, {}
   for _, members in ipairs({line, QUEUE}) do
     for _, name in ipairs(redis.call("ZRANGE", members, -SWEPT, -1)) do
       local place = read_place(name)
-      local run = place and (place.last or place.runs and place.runs[#place.runs] or place)
-      if run then
+      if place then
+        local runs = place.runs or {place}
+        runs[#runs + 1] = place.last
+        for _, run in ipairs(runs) do
+          task_ids[run.task_id] = true
+        end
+        local run = runs[#runs]
         local number = run.number or redis.call("ZSCORE", members, name)
-        local its_us = number + head_start(run.owner_token or name)
-        if its_us >= (came_us or 0) then
-          came_us, call = its_us, run.call
+        local came_us = number + head_start(run.owner_token or name)
+        if not last or came_us >= last.came_us then
+          last = {came_us = came_us, call = run.call, reserved_us = tonumber(place.reserved_us)}
         end
       end
     end
   end
-  return came_us, call
+  return last, task_ids
 end
 
-local function is_other_call_in_line(after_us)
-  local came_us, call = last_in_line()
-  return came_us and came_us > tonumber(after_us) and not is_same_call(call, own_digest)
+-- Whether a different call in line may run after the call that has this reservation.
+--
+-- A call joins the line some time after it was sent. So if it has a reservation too, it counts from
+-- that: in a burst of 10, 12, 12, the 10 does not come between the two others. That is so only
+-- while the 12 is not in line, because on another worker it may have overtaken the 10.
+local function is_other_call_behind(reservation)
+  local last, task_ids = last_in_line()
+  if not last or is_same_call(last.call, own_digest) then
+    return false
+  end
+  local counts_from_us = not task_ids[reservation.task_id] and last.reserved_us or last.came_us
+  return counts_from_us > tonumber(reservation.since_us)
 end
 
 -- Whether a different call has come after the run in an entry, which is the lock or a seat.
@@ -43,5 +58,6 @@ local function has_newer_call(entry)
       return true
     end
   end
-  return is_other_call_in_line(0)
+  local last = last_in_line()
+  return last and not is_same_call(last.call, own_digest)
 end

@@ -3,7 +3,7 @@
 -- USES  clock line
 -- CONST LINE_LIVES_MS QUEUE_LIVES_MS SERVED_LIVES_MS SWEPT
 -- NEEDS own_token own_task_id own_worker own_pid own_call asked_place asked_served due_in_ms
--- NEEDS place_ms
+-- NEEDS place_ms reserved_us
 
 -- The run's number in line, and the line's count of served runs when it joined; nil if it has no
 -- place. A redelivered run has a new owner token, so it takes over the place of its earlier
@@ -44,7 +44,7 @@ local function stand_in_line(own_number, own_served)
   local served = served_so_far()
   local place = {
     task_id = own_task_id, worker = own_worker, pid = own_pid, call = own_call, due_ms = due_ms,
-    served = own_served or served,
+    served = own_served or served, reserved_us = reserved_us,
   }
   if own_number then
     leave_line(own_token)
