@@ -12,7 +12,7 @@ from timeline import picture_folder
 DESCRIPTION = """\
 Run a real celery beat that sends a task every second, although the task takes almost three seconds.
 Without a lock the runs overlap, and with SingletonTask they do not. The second part keeps the
-workers down for a while, and shows what happens to the queued calls, with and without a window.
+workers down for a while, and shows what happens to the queued calls, with and without a scope.
 """
 EPILOG = """\
 The last line of the output is JSON. Exits with 0 if no two runs of SingletonTask overlapped. Starts

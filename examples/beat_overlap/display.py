@@ -56,7 +56,7 @@ def outcome_table(title: str, outcomes: Sequence[Outcome]) -> Table:
     """One row per way; more than one at once is red."""
     table = Table(title=title, title_style="bold", box=box.SIMPLE_HEAD, collapse_padding=True)
     table.add_column("", no_wrap=True)
-    for heading in ("Sent", "Queued\nat start", "Ran", "Skipped", "Most\nat once"):
+    for heading in ("Ticks", "Queued\nat start", "Ran", "Skipped", "Most\nat once"):
         table.add_column(heading, justify="right")
     for outcome in outcomes:
         most = outcome.most_at_once
@@ -70,6 +70,6 @@ def outcome_table(title: str, outcomes: Sequence[Outcome]) -> Table:
 
 def _in_words(outcome: Outcome) -> str:
     return (
-        f"  {outcome.way.label}: {len(outcome.fired)} sent, {len(outcome.bodies)} ran, "
+        f"  {outcome.way.label}: {len(outcome.fired)} ticks, {len(outcome.bodies)} ran, "
         f"{outcome.skipped} skipped"
     )

@@ -21,7 +21,7 @@ class Outcome:
         waiting: How many messages waited when the workers came (back).
         fired: When beat fired.
         bodies: The runs that have ended.
-        skipped: How many runs were skipped.
+        skipped: How many calls were skipped, by beat or by a worker.
     """
 
     way: Way
@@ -32,7 +32,7 @@ class Outcome:
 
     @property
     def received(self) -> int:
-        """How many messages have reached a worker and come to an end there."""
+        """How many calls have come to an end."""
         return len(self.bodies) + self.skipped
 
     @property

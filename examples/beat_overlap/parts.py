@@ -53,7 +53,7 @@ class _Part:
         self._display = display
 
     def start_workers(self) -> None:
-        self._waiting = [len(outcome.fired) for outcome in self.look()]
+        self._waiting = [len(outcome.fired) - outcome.skipped for outcome in self.look()]
         for way in self._ways:
             self._fleet.start_worker(way.queue, way.processes, way.queue)
         self._fleet.wait_until_ready()

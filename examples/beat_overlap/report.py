@@ -42,7 +42,7 @@ def faults(outcomes: Sequence[Outcome]) -> list[str]:
 
 
 def _verdict(outcome: Outcome) -> str:
-    counts = [f"{len(outcome.fired)} sent", f"{len(outcome.bodies)} ran"]
+    counts = [f"{len(outcome.fired)} ticks", f"{len(outcome.bodies)} ran"]
     counts += [f"{outcome.skipped} skipped"] if outcome.skipped else []
     if outcome.most_at_once > 1:
         counts.append(f"up to {outcome.most_at_once} at once")

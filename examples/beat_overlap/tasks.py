@@ -1,9 +1,10 @@
-"""A periodic report: with a window, with the lock alone, and without a lock."""
+"""A periodic report: as a unique task, with the lock alone, and without a lock."""
 
 from __future__ import annotations
 
 import time
 from functools import cache
+from itertools import chain
 from typing import Any
 
 import redis
@@ -13,21 +14,20 @@ from celery.signals import after_task_publish, beat_init
 from celery_singleton_lock import LockEvent, SingletonTask, lock_refused
 from timeline import write_body
 
-from .ways import EVERY
+from .ways import PARTS
 
 app = Celery("beat_overlap.tasks")
 app.config_from_object("beat_overlap.celeryconfig")
 
 
-# With a window, each tick reaches a worker, where this example counts it.
-@app.task(base=SingletonTask, lock_duplicate_window=EVERY / 10, time_limit=600)
+@app.task(base=SingletonTask, lock_scope="one_in_total", time_limit=600)
 def report(way: str, seconds: float) -> None:
-    """Skipped if a run is in progress, or if one has already done this call's work."""
+    """Not even sent while an earlier call is queued or running."""
     write_report(way, seconds)
 
 
 @app.task(base=SingletonTask, time_limit=600)
-def report_without_window(way: str, seconds: float) -> None:
+def report_without_scope(way: str, seconds: float) -> None:
     """Skipped only if a run is in progress."""
     write_report(way, seconds)
 
@@ -62,9 +62,14 @@ def count_fired(body: Any, **_: Any) -> None:
 
 @lock_refused.connect
 def count_skipped(sender: Any, event: LockEvent, **_: Any) -> None:
-    """The plugin's signal, sent in the process where the run was refused."""
-    if event.outcome == "skip":  # other policies send it too, and the run starts later
-        client().rpush(key("skipped", sender.request.kwargs["way"]), event.task_id)
+    """The plugin's signal, sent by beat or by the worker that has refused the call."""
+    if event.outcome != "skip":  # other policies send it too, and the run starts later
+        return
+    ways = chain.from_iterable(PARTS.values())
+    (way,) = (way for way in ways if sender.lock(way.queue, way.seconds).key == event.lock_key)
+    if event.at == "publish":  # so Celery's signal does not count this tick
+        client().rpush(key("fired", way.queue), time.monotonic())
+    client().rpush(key("skipped", way.queue), event.task_id)
 
 
 def key(kind: str, way: str) -> str:

@@ -54,11 +54,11 @@ class Way:
 PARTS = {
     "overlap": (
         Way("plain Task", "plain", "report_plain"),
-        Way("SingletonTask", "singleton", "report"),
+        Way("SingletonTask", "singleton", "report_without_scope"),
     ),
     "away": (
         Way("plain Task", "away-plain", "report_plain", QUICK, processes=1),
-        Way("SingletonTask", "away-singleton", "report_without_window", QUICK, processes=1),
-        Way("SingletonTask + window", "away-window", "report", QUICK, processes=1),
+        Way("SingletonTask", "away-singleton", "report_without_scope", QUICK, processes=1),
+        Way("SingletonTask + scope", "away-scope", "report", QUICK, processes=1),
     ),
 }

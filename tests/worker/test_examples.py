@@ -235,7 +235,7 @@ def test_beat_without_a_lock_starts_a_copy_before_the_last_one_has_ended(beat):
     assert runs["plain Task"]["most_at_once"] >= 2
 
 
-@pytest.mark.parametrize("name", ["SingletonTask", "SingletonTask + window, away"])
+@pytest.mark.parametrize("name", ["SingletonTask", "SingletonTask + scope, away"])
 @by_the_clock
 def test_beat_with_a_lock_never_has_two_copies(beat, name):
     _, runs = beat
@@ -246,12 +246,12 @@ def test_beat_with_a_lock_never_has_two_copies(beat, name):
 
 
 @by_the_clock
-def test_only_the_window_skips_the_calls_that_have_piled_up(beat):
+def test_only_the_scope_keeps_calls_from_piling_up(beat):
     _, runs = beat
-    with_window = runs["SingletonTask + window, away"]
+    without_scope = runs["SingletonTask, away"]
 
-    assert runs["SingletonTask, away"]["skipped"] == 0
-    assert with_window["skipped"] >= with_window["waiting"] - 1 > 0
+    assert without_scope["skipped"] == 0
+    assert without_scope["waiting"] > runs["SingletonTask + scope, away"]["waiting"] == 1
 
 
 @by_the_clock
@@ -295,7 +295,7 @@ def test_wrong_input_is_refused_at_once(module, option, message, monkeypatch, ca
     ("module", "options", "under_way"),
     [
         ("flash_sale", ("--only=plain",), "Buyers served: No lock"),
-        ("beat_overlap", ("--seconds=60",), " sent, "),
+        ("beat_overlap", ("--seconds=60",), " ticks, "),
     ],
 )
 @pytest.mark.nightly(part="slow")
