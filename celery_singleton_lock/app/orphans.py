@@ -19,9 +19,9 @@ logger = get_logger(__name__)
 
 def is_orphaned(task: Any, key: str, task_id: str, kept_since: float) -> bool:
     """Whether Redis has restarted since it began to keep a lock for a run that has ended by now."""
-    has_restarted = AppLocks.of(task.app).store.outlived(key, kept_since) is not None
-    can_read_results = result_readers(type(task), task.app) == "all"
-    return has_restarted and can_read_results and is_finished(task, task_id)
+    if AppLocks.of(task.app).store.outlived(key, kept_since) is None:
+        return False
+    return result_readers(type(task), task.app) == "all" and is_finished(task, task_id)
 
 
 def release_if_orphaned(task: Any, options: LockOptions, key: str, refusal: Acquisition) -> bool:
