@@ -289,7 +289,7 @@ ASKED = {
     redis_store.lease.FIND_SUCCESS: lambda store: store.find_success(WINDOW),
     redis_store.checks.AGREE: lambda store: store.agree([KEY]),
     redis_store.line.PARK: lambda store: store.park(
-        [Parked(KEY, "m", "w", 7, [PARKED_RUN], last=PARKED_RUN)]
+        [Parked(KEY, "m", "w", 7, [PARKED_RUN], last=PARKED_RUN, reserved_us=1)]
     ),
     redis_store.line.DOZE: lambda store: store.doze(KEY, "a", 60.0),
     redis_store.line.DOZE_ON: lambda store: store.doze_on("m", {KEY: Doze(LONGEST_DOZE)}),
