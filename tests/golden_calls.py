@@ -45,6 +45,12 @@ def of_value(value: Any) -> str:
     return key(lambda value: None, value)
 
 
+def typed_key(value: Any) -> str:
+    """The key that releases up to 0.6 had for such a call."""
+    parameters = Parameters(inspect.signature(lambda value: None))
+    return call_key("singleton:", "shop.buy", "shop.buy", parameters, None, (value,), {}, True)
+
+
 def f(a, b=None):
     """A task with two parameters."""
 
@@ -77,6 +83,9 @@ GOLDEN_CALLS: dict[str, Any] = {
     "time": lambda: of_value(time(21, 39, 36, 7)),
     "timedelta": lambda: of_value(timedelta(days=-1, microseconds=1)),
     "uuid": lambda: of_value(UUID(int=2**127 + 1)),
+    "uuid up to 0.6": lambda: typed_key(UUID(int=2**127 + 1)),
+    "digits": lambda: of_value(["17", "-17", "0", "007", "-0", "+1", "1.0", " 1", "\u0661"]),
+    "digits up to 0.6": lambda: typed_key("17"),
     "decimal": lambda: of_value([Decimal("1.10"), Decimal("1E+2"), Decimal("-0")]),
     "sets": lambda: of_value([{3, 1, 2, "b", "a"}, frozenset({2.5})]),
     "enums": lambda: of_value([Colour.RED, Size.SMALL, Level.LOW]),
@@ -89,7 +98,7 @@ def golden() -> dict[str, str]:
 
 
 def on_record() -> dict[str, str]:
-    """All of them, as the first release has computed them."""
+    """All of them, as releases have computed them."""
     record = Path(__file__).parent / "unit" / "locking" / "golden_keys.json"
     return json.loads(record.read_text("utf-8"))
 

@@ -34,6 +34,6 @@ def warn_of_doubtful_key(run: Run) -> None:
             "The caller of task %s derived a different lock key than this worker, so calls may be "
             "dropped as duplicates of unrelated calls. Make lock_args depend only on the task's "
             "arguments, and put a tenant that travels in a header into lock_headers. You can "
-            "ignore this during a deploy that changes one of the two",
+            "ignore this during a deploy that changes lock keys",
             name,
         )

@@ -103,6 +103,7 @@ class Run:
         lease: What the body sees as ``self.lease``.
         own_lease: The lease that the run has requested. Not set if its caller holds the lock.
         window: With ``lock_duplicate_window``: what to record if its body returns; else ``None``.
+        other_record: A second key under which a success of its call may be recorded; else empty.
         retry_success_key: A retry records its success for the arguments of its first attempt, and
             under this key also for its own.
         began_at: The monotonic time from which its time limits count.
@@ -131,6 +132,7 @@ class Run:
     lease: Lease = NO_LEASE
     own_lease: StoreLease
     window: Window | None = None
+    other_record = ""
     retry_success_key = ""
     started_at = 0.0
     shared_result: tuple[Any, ...] = ()

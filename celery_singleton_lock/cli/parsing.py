@@ -8,10 +8,8 @@ from __future__ import annotations
 import ast
 import itertools
 import json
-import math
 import re
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
@@ -23,10 +21,6 @@ from ..escaping import short_repr, shorten, strip_quotes
 from ..inspection.why.task_ids import task_ids
 from ..options.limits import LONGEST, read_duration
 
-#: How many arguments of a call are tried in other spellings.
-MOST_SPELLED = 4
-#: In how many ways a call is read. That is enough for so many numbers, and each costs a look-up.
-MOST_READINGS = 3**MOST_SPELLED
 _CURLY = str.maketrans("\u2018\u2019\u201c\u201d", "''\"\"")
 #: The ``order.sku=`` in a call.
 _FIELD_KEYWORD = re.compile(r"[(,]\s*\w+\.[\w.@$-]+\s*=")
@@ -133,6 +127,16 @@ def _evaluated(node: ast.expr) -> Any:
     raise ValueError("no plain data")
 
 
+def parse_word(word: str) -> Any:
+    """Parse an argument that is a word of its own, as :func:`parse_value` does.
+
+    But ids such as ``+15555550100`` or ``1234e56`` stay text, because no number prints like them.
+    """
+    value = parse_value(word)
+    is_number = type(value) in (int, float)
+    return word if is_number and str(value) != word.strip() else value
+
+
 def parse_args(text: str) -> list[Any]:
     """Parse ``--args``: ``["May"]``, ``['May', None]``, ``("May",)``, ``[May]``, or one value."""
     before_kwargs, _, _ = text.rpartition(" {}")  # `list --args` shows empty kwargs after them
@@ -216,49 +220,3 @@ def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
         written, _, _ = text_of(keyword).partition("=")
         keywords[written.strip() if keyword.arg else "**"] = parse_value(text_of(keyword.value))
     return name, [parse_value(text_of(argument)) for argument in node.args], keywords
-
-
-def readings(words: Sequence[str]) -> Iterator[Sequence[Any]]:
-    """The values that typed arguments may stand for, beginning with what JSON makes of them.
-
-    A shell has no types, so each word may also be text, or any other value that prints like it.
-    """
-    choices = []
-    for word in words:
-        printing_alike = [value for value in _spellings(word) if str(value) == word]
-        distinct = {repr(value): value for value in (parse_value(word), word, *printing_alike)}
-        choices.append(distinct.values())
-    yield from itertools.islice(itertools.product(*choices), MOST_READINGS)
-    if math.prod(map(len, choices)) > MOST_READINGS:
-        yield words
-
-
-def other_spellings(values: Sequence[Any]) -> Iterator[list[Any]]:
-    """The same arguments with text in place of other values, or the other way: ``"7"`` for ``7``.
-
-    A command line has no types, so a text may also stand for a date or a UUID.
-    """
-    choices = []
-    left = MOST_SPELLED
-    for value in values:
-        others = _spellings(value) if left > 0 else []
-        if others:
-            left -= 1
-        choices.append([value, *others])
-    # Skip the first combination: it is the arguments as they were given.
-    yield from itertools.islice(map(list, itertools.product(*choices)), 1, None)
-
-
-def _spellings(value: Any) -> list[Any]:
-    """The values of other types that the user may have meant, such as ``"7"`` for ``7``."""
-    if type(value) is int:
-        return [str(value)]
-    if type(value) is float:
-        return [str(value), int(value)] if value.is_integer() else [str(value)]
-    if not isinstance(value, str):
-        return []
-    meant = []
-    for parse in (int, float, UUID, date.fromisoformat, datetime.fromisoformat, Decimal):
-        with suppress(ValueError, ArithmeticError):
-            meant.append(parse(value))
-    return meant

@@ -24,13 +24,12 @@ from ..worker.startup_warnings import tasks_that_lock
 from .lookup import key_or_wildcard, matching_names, only_lock_name
 from .output import echo_guess
 from .parsing import (
-    other_spellings,
     parse_args,
     parse_call,
     parse_header,
     parse_kwargs,
     parse_value,
-    readings,
+    parse_word,
 )
 
 
@@ -74,8 +73,6 @@ class _Call(NamedTuple):
     args: Sequence[Any]
     kwargs: dict[str, Any]
     headers: dict[str, str]
-    #: Whether an argument is not what JSON makes of it, such as "42" for 42.
-    is_guess: bool = False
 
     @property
     def fields(self) -> list[str]:
@@ -122,7 +119,7 @@ def find_call(
     ctx: click.Context, typed: str, arguments: Sequence[str]
 ) -> tuple[_Call, LockSnapshot]:
     """The call that the user means, and its lock. Any part of the task's name will do."""
-    return _pick_call(ctx, _calls(ctx, typed, arguments, any_part=True))
+    return _pick_call(_calls(ctx, typed, arguments, any_part=True))
 
 
 def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str | None:
@@ -133,7 +130,7 @@ def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str |
         app = ctx.obj.app
         if name == typed or not matching_names(app, name, TaskPauses(app).lock_names()):
             return None
-    call, found = _pick_call(ctx, _calls(ctx, typed, arguments, any_part=False))
+    call, found = _pick_call(_calls(ctx, typed, arguments, any_part=False))
     words = [*arguments, *parse_call(typed)[1]] if call.fields else arguments
     for word in (word for word in words if word in call.args and call.task):
         name, is_named, _ = str(word).partition("=")
@@ -171,11 +168,11 @@ def _calls(ctx: click.Context, typed: str, arguments: Sequence[str], any_part: b
     calls = [
         _Call(app, lock_name, task, args, kwargs, headers) for task in named or [*sharing, None]
     ]
-    return [reading for call in calls for reading in _with_arguments(call, arguments)]
+    return [_with_arguments(call, arguments) for call in calls]
 
 
-def _with_arguments(call: _Call, arguments: Sequence[str]) -> Iterator[_Call]:
-    """The call with the command line's ``arguments`` added, once for each way to read them.
+def _with_arguments(call: _Call, arguments: Sequence[str]) -> _Call:
+    """The call with the command line's ``arguments`` added.
 
     ``month=May`` is a keyword argument if the task accepts that name, and else a positional one.
     """
@@ -189,16 +186,13 @@ def _with_arguments(call: _Call, arguments: Sequence[str]) -> Iterator[_Call]:
         is_extra_keyword = takes_any and name.isidentifier()
         is_accepted = name in parameters or name in call.fields or is_extra_keyword
         if is_named and is_accepted:
-            named[name] = value.strip()
+            named[name] = parse_word(value.strip())
         else:
-            positional.append(argument)
-    for number, values in enumerate(readings([*positional, *named.values()])):
-        args = [*call.args, *values[: len(positional)]]
-        kwargs = call.kwargs | dict(zip(named, values[len(positional) :], strict=True))
-        yield call._replace(args=args, kwargs=kwargs, is_guess=number > 0)
+            positional.append(parse_word(argument))
+    return call._replace(args=[*call.args, *positional], kwargs=call.kwargs | named)
 
 
-def _pick_call(ctx: click.Context, calls: Sequence[_Call]) -> tuple[_Call, LockSnapshot]:
+def _pick_call(calls: Sequence[_Call]) -> tuple[_Call, LockSnapshot]:
     """The first of these calls whose lock is in use, or else the first that has a lock key."""
     found = []
     errors = []
@@ -213,23 +207,13 @@ def _pick_call(ctx: click.Context, calls: Sequence[_Call]) -> tuple[_Call, LockS
         found.append((call, status))
     if not found:
         raise errors[0]
-    call, status = max(found, key=lambda pair: _likelihood(*pair))
-    if call.is_guess:
-        echo_guess(ctx, typed=call.lock_name, meant=f"{call.lock_name}({_shown(call)})")
-    return call, status
+    return max(found, key=lambda pair: _likelihood(pair[1]))
 
 
-def _likelihood(call: _Call, status: LockSnapshot) -> tuple[bool, ...]:
-    """Signs that the user means this call, the strongest first."""
-    is_in_use_as_typed = status.is_in_use and not call.is_guess
+def _likelihood(status: LockSnapshot) -> tuple[bool, ...]:
+    """Signs that the user means this lock, the strongest first."""
     has_override = any(not override.is_of_task for override in status.overrides)
-    return (
-        is_in_use_as_typed,
-        bool(status.holder),
-        status.is_in_use,
-        has_override,
-        bool(status.pause),
-    )
+    return bool(status.holder), status.is_in_use, has_override, bool(status.pause)
 
 
 def _shown(call: _Call) -> str:
@@ -243,7 +227,7 @@ def _shown(call: _Call) -> str:
 
 def _key(call: _Call) -> str:
     """The lock key of a call, in which the user may omit arguments outside ``lock_args``."""
-    app, lock_name, task, args, kwargs, headers, _ = call
+    app, lock_name, task, args, kwargs, headers = call
     if task is None:
         if kwargs:
             raise click.UsageError(f"The lock {escape(lock_name)} takes only positional arguments")
@@ -339,17 +323,12 @@ def similar_lock_hints(call: _Call) -> Iterator[str]:
 def _alternative_calls(call: _Call) -> Iterator[_Call]:
     """Other calls that the user may have meant by the same input.
 
-    A single list, dict or ``a,b`` may stand for all arguments, and ``7`` for ``"7"``.
+    A single list, dict or ``a,b`` may stand for all arguments.
     """
     args = call.args
-    kwargs = call.kwargs
     if len(args) == 1 and isinstance(args[0], list):
         yield call._replace(args=args[0])
     if len(args) == 1 and isinstance(args[0], dict):
         yield call._replace(args=(), kwargs=args[0])
     if len(args) == 1 and isinstance(args[0], str) and "," in args[0]:
         yield call._replace(args=[parse_value(part.strip()) for part in args[0].split(",")])
-    for spelled in other_spellings([*args, *kwargs.values()]):
-        yield call._replace(
-            args=spelled[: len(args)], kwargs=dict(zip(kwargs, spelled[len(args) :], strict=True))
-        )

@@ -1,14 +1,19 @@
 """The canonical form of a value, which is the same for all its spellings. Pure, and final.
 
 JSON merges a tuple with a list, the mapping keys ``1`` and ``"1"``, and a ``str`` enum with
-its value, so this form merges them too. ``1``, ``1.0``, ``True`` and ``"1"`` stay apart. Values
-that only pickle or YAML can send (sets, timedeltas, plain enums) have a form as well.
+its value, so this form merges them too. Values that only pickle or YAML can send (sets, timedeltas,
+plain enums) have a form as well.
+
+An id comes as a number or a UUID from a database, and as text from a URL. So the form of ``"17"``
+is ``17``, and that of a UUID is its text. ``"007"``, ``17.0`` and ``True`` are other values. The
+*typed* form keeps those spellings apart. Releases up to 0.6 have stored their successes under it.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -23,9 +28,19 @@ TOO_LONG = "contains an integer that is too long for JSON"
 
 _ENVELOPE = {"__type__", "__value__"}
 #: Types that JSON spells as they are. Subclasses do not count: they may be spelled differently.
-_LEAVES = frozenset({type(None), bool, int, float, str})
+LEAVES = frozenset({type(None), bool, int, float, str})
+_LEAVES_WITHOUT_TEXT = LEAVES - {str}
 _PLAIN_SEQUENCES = frozenset({list, tuple})
-_PLAIN_KEYS = frozenset({str})
+
+#: No setting keeps ``int()`` from reading so many digits.
+_MOST_DIGITS = 640
+#: Above this length, it is faster to join the strings in a list and look at them all at once.
+_FEW = 12
+_may_have_number = re.compile(",[-0-9][0-9]*,").search
+_are_numbers = re.compile(f"(?:-?[1-9][0-9]{{0,{_MOST_DIGITS - 1}}},|0,)*").fullmatch
+#: The JSON of what :func:`_as_numbers` returns. No user's mapping has only these two keys.
+_NUMBERS_START = '{"__type__":"numbers","__value__":"'
+_NUMBERS = re.compile(re.escape(_NUMBERS_START) + '([^"]*)"}')
 
 
 class NoCanonicalFormError(Exception):
@@ -58,49 +73,107 @@ def make_encode(make_c_encoder: Any) -> Callable[[Any], str]:
     return lambda form: "".join(c_encoder(form, 0))
 
 
-#: Spells a form as JSON. Lock keys are digests of this text, and members of sets are sorted by it.
-encode = make_encode(getattr(json.encoder, "c_make_encoder", None))
+_encode = make_encode(getattr(json.encoder, "c_make_encoder", None))
 
 
-def are_plain(values: Iterable[Any]) -> bool:
-    """Whether all values are their own canonical forms: strings, numbers, booleans and None."""
-    return _LEAVES.issuperset(map(type, values))
+def encode(form: Any) -> str:
+    """Spell a form as JSON. Lock keys are digests of this text, and sets are sorted by it."""
+    text = _encode(form)
+    return _NUMBERS.sub(r"[\1]", text) if _NUMBERS_START in text else text
 
 
-def canonical(value: Any) -> Any:
-    """The canonical form of a value, ready for JSON.
+def text_form(text: str) -> str | int:
+    """The number if the text is a whole one as Python writes it, and else the text."""
+    digits = text.removeprefix("-")
+    if not (digits.isdigit() and digits.isascii()) or len(digits) > _MOST_DIGITS:
+        return text
+    return int(text) if digits >= "1" or text == "0" else text  # else it has a leading zero
+
+
+def canonical(value: Any, is_typed: bool = False) -> Any:
+    """The canonical form of a value, ready for :func:`encode`; or else its typed form.
 
     Typed values become ``{"__type__": …, "__value__": …}``. A plain mapping with these two keys is
     no exception: Celery's JSON turns it into the typed value, and so does this function.
     """
-    if value is None or isinstance(value, (str, int, float)):
-        return value
+    if isinstance(value, str):
+        return value if is_typed else text_form(value)
     if isinstance(value, (list, tuple)):
-        if type(value) in _PLAIN_SEQUENCES and are_plain(value):
-            return value
-        return [canonical(item) for item in value]
+        return _canonical_list(value, is_typed)
     if isinstance(value, dict):
-        return _canonical_mapping(value)
-    return _canonical_object(value)
+        return _canonical_mapping(value, is_typed)
+    if value is None or isinstance(value, (int, float)):
+        return value
+    return _canonical_object(value, is_typed)
 
 
-def _canonical_mapping(mapping: Mapping[Any, Any]) -> Any:
+def _canonical_list(items: Sequence[Any], is_typed: bool) -> Any:
+    if len(items) > _FEW and type(items) in _PLAIN_SEQUENCES:
+        if _are_own_forms(items):
+            return items
+        if not is_typed and (numbers := _as_numbers(items)):
+            return numbers
+    forms = []
+    for item in items:
+        if type(item) is str:
+            if item < ":" and not is_typed:  # digits and "-" sort before the colon
+                item = text_form(item)
+        elif type(item) not in LEAVES:
+            item = canonical(item, is_typed)
+        forms.append(item)
+    return forms
+
+
+def _are_own_forms(values: Collection[Any]) -> bool:
+    """Whether the values are all strings that cannot be numbers, or else all other leaves."""
+    try:
+        return not _may_have_number(f",{','.join(values)},")
+    except TypeError:
+        return _LEAVES_WITHOUT_TEXT.issuperset(map(type, values))
+
+
+def _as_numbers(items: Sequence[Any]) -> Any:
+    """The form of a list that has only numbers as text; else ``None``.
+
+    To read each number and write it again would take three times as long as the whole key.
+    """
+    try:
+        text = ",".join(items)
+    except TypeError:
+        return None
+    has_own_commas = text.count(",") >= len(items)
+    return typed("numbers", text) if _are_numbers(f"{text},") and not has_own_commas else None
+
+
+def _canonical_mapping(mapping: Mapping[Any, Any], is_typed: bool) -> Any:
     """The canonical form of a mapping: keys as JSON sends them, values in their canonical form.
 
     kombu's envelope, ``{"__type__": …, "__value__": …}``, counts as the value that it encodes.
     """
-    if mapping.keys() == _ENVELOPE:
-        return canonical(_decoded(mapping))
-    if type(mapping) is not dict or not _has_plain_keys(mapping):
-        return {_member_name(key): canonical(value) for key, value in mapping.items()}
-    if are_plain(mapping.values()):
+    if "__type__" in mapping and mapping.keys() == _ENVELOPE:
+        return canonical(_decoded(mapping), is_typed)
+    is_large = len(mapping) > _FEW and type(mapping) is dict
+    if is_large and _has_plain_keys(mapping) and _are_own_forms(mapping.values()):
         return mapping
-    return {key: canonical(value) for key, value in mapping.items()}
+    form = {}
+    for key, value in mapping.items():
+        if type(key) is not str or not key.isascii():
+            key = _member_name(key)
+        if type(value) is str:
+            if value < ":" and not is_typed:
+                value = text_form(value)
+        elif type(value) not in LEAVES:
+            value = canonical(value, is_typed)
+        form[key] = value
+    return form
 
 
-def _has_plain_keys(mapping: dict[Any, Any]) -> bool:
-    """Whether all keys are ASCII and exactly of type ``str``, so that none has to be converted."""
-    return _PLAIN_KEYS.issuperset(map(type, mapping)) and "".join(mapping).isascii()
+def _has_plain_keys(mapping: Mapping[Any, Any]) -> bool:
+    """Whether all keys are ASCII strings, so that none has to be converted."""
+    try:
+        return "".join(mapping).isascii()
+    except TypeError:
+        return False
 
 
 def _decoded(envelope: Mapping[Any, Any]) -> Any:
@@ -138,7 +211,7 @@ def typed(marker: Any, value: Any) -> dict[str, Any]:
     return {"__type__": marker, "__value__": value}
 
 
-def _canonical_object(value: Any) -> Any:
+def _canonical_object(value: Any, is_typed: bool) -> Any:
     """The canonical form of a value that JSON has no type for, such as a date or a set.
 
     Tries its ``__json__`` method, then our own forms, then kombu's encoder, which knows the types
@@ -146,7 +219,12 @@ def _canonical_object(value: Any) -> Any:
     """
     reducer = getattr(value, "__json__", None)
     if reducer is not None:
-        return canonical(_reduced(value, reducer))
+        return canonical(_reduced(value, reducer), is_typed)
+    if isinstance(value, UUID):
+        return typed("uuid", value.hex) if is_typed else UUID.__str__(value)
+    if isinstance(value, (set, frozenset)):
+        marker = "set" if isinstance(value, set) else "frozenset"
+        return typed(marker, _members_in_order(value, is_typed))
     for kind, form in _FORMS:
         if isinstance(value, kind):
             return form(value)
@@ -160,8 +238,8 @@ def _canonical_object(value: Any) -> Any:
         ) from None
     if isinstance(sent, dict) and sent.keys() == _ENVELOPE:
         # In a list, so that no type that users register can be taken for one of ours.
-        return typed([sent["__type__"]], canonical(sent["__value__"]))
-    return canonical(sent)
+        return typed([sent["__type__"]], canonical(sent["__value__"], is_typed=True))
+    return canonical(sent, is_typed)
 
 
 def _reduced(value: Any, reducer: Callable[[], Any]) -> Any:
@@ -174,9 +252,9 @@ def _reduced(value: Any, reducer: Callable[[], Any]) -> Any:
         ) from None
 
 
-def _members_in_order(members: Any) -> list[Any]:
+def _members_in_order(members: Any, is_typed: bool) -> list[Any]:
     """The canonical forms of a set's members, sorted by their JSON text for a stable order."""
-    forms = [canonical(member) for member in members]
+    forms = [canonical(member, is_typed) for member in members]
     return sorted(forms, key=lambda form: _spelt(encode, form))
 
 
@@ -196,17 +274,8 @@ _FORMS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (time, lambda value: typed("time", value.isoformat())),
     (timedelta, lambda value: typed("timedelta", [value.days, value.seconds, value.microseconds])),
     (Decimal, lambda value: typed("decimal", str(value))),
-    (UUID, lambda value: typed("uuid", value.hex)),
     (bytes, lambda value: typed("bytes", value.hex())),
-    (frozenset, lambda value: typed("frozenset", _members_in_order(value))),
-    (set, lambda value: typed("set", _members_in_order(value))),
-    (
-        Enum,
-        lambda value: typed(
-            "enum",
-            [f"{type(value).__module__}.{type(value).__qualname__}", canonical(value.value)],
-        ),
-    ),
+    (Enum, lambda value: typed("enum", [type_name(value), canonical(value.value, is_typed=True)])),
 )
 
 

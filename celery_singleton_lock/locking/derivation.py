@@ -1,8 +1,9 @@
 """Derives the lock key of a call from its arguments and headers. Nothing here does any I/O.
 
-Two calls have the same key exactly if Celery's JSON serializer makes the same message of them.
-A call that does not fit its signature has a key, too. Its surplus arguments count under the names
-``*`` and ``**``, which no parameter can have.
+Two calls have the same key exactly if Celery's JSON serializer makes the same message of them,
+apart from how they spell an id. ``is_typed`` asks for the key that tells even those apart: see
+``canonical``. A call that does not fit its signature has a key, too. Its surplus arguments count
+under the names ``*`` and ``**``, which no parameter can have.
 
 With ``lock_headers``, the digest is made a second time, from the first one and those headers.
 
@@ -12,18 +13,19 @@ The result is as final as the format of a key, which ``keys`` describes.
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Union
 from uuid import UUID
 
 from ..errors import KeyDerivationError
 from .binding import BoundCall, Parameters
 from .canonical import (
+    LEAVES,
     TOO_LONG,
     NoCanonicalFormError,
-    are_plain,
     canonical,
     encode,
+    text_form,
     type_name,
     typed,
 )
@@ -42,6 +44,7 @@ def call_key(
     lock_args: LockArgs,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
+    is_typed: bool = False,
 ) -> str:
     """The lock key of one call of a task.
 
@@ -56,17 +59,13 @@ def call_key(
             If they do not fit the signature, it gets them as they are.
         args: Positional arguments of the call.
         kwargs: Keyword arguments of the call.
+        is_typed: Whether to derive the key as releases up to 0.6 did.
 
     Raises:
         KeyDerivationError: An argument has no canonical form, or it is not certain which argument
             ``lock_args`` names.
     """
-    values: CountedValues
-    are_all_positional = len(args) == parameters.arity and not kwargs
-    if are_all_positional and lock_args is None and are_plain(args):  # a shortcut for most calls
-        values = dict(zip(parameters.names, args, strict=False))
-    else:
-        values = counted_values(task_name, parameters, lock_args, args, kwargs)
+    values = counted_values(task_name, parameters, lock_args, args, kwargs, is_typed)
     return values_key(prefix, lock_name, task_name, parameters, values)
 
 
@@ -87,15 +86,30 @@ def counted_values(
     lock_args: LockArgs,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
+    is_typed: bool = False,
 ) -> CountedValues:
-    """The canonical forms of the values that go into the lock key. Plain ones stay as they are."""
+    """The canonical forms of the values that go into the lock key."""
     are_all_positional = len(args) == parameters.arity and not kwargs
-    if are_all_positional and lock_args == parameters.names and are_plain(args):
-        return list(args)  # as in lock(app, name, *args)
+    if are_all_positional and (lock_args is None or lock_args == parameters.names):
+        forms = None if is_typed else _leaf_forms(zip(parameters.names, args))  # noqa: B905
+        if forms is not None:
+            return forms if lock_args is None else [*forms.values()]
     bound = parameters.bind(args, kwargs)
-    if lock_args is None and bound.fits and are_plain(bound.arguments.values()):
-        return bound.arguments
-    return _BoundArguments(task_name, parameters, bound, args, kwargs).counted_values(lock_args)
+    may_be_leaves = lock_args is None and bound.fits and not is_typed
+    if may_be_leaves and (forms := _leaf_forms(bound.arguments.items())):
+        return forms
+    arguments = _BoundArguments(task_name, parameters, bound, args, kwargs, is_typed)
+    return arguments.counted_values(lock_args)
+
+
+def _leaf_forms(arguments: Iterable[tuple[str, Any]]) -> dict[str, Any] | None:
+    """A shortcut for most calls: the forms by name, if all are strings, numbers or the like."""
+    forms = {}
+    for name, value in arguments:
+        if type(value) not in LEAVES:
+            return None
+        forms[name] = text_form(value) if type(value) is str else value
+    return forms
 
 
 def key_with_headers(key: str, headers: Mapping[str, Any]) -> str:
@@ -131,7 +145,7 @@ def _canonical_header(value: Any) -> Any:
         return value.decode("utf-8", "surrogateescape")
     if isinstance(value, UUID):
         return str(value)
-    form = canonical(value)
+    form = canonical(value, is_typed=True)
     if isinstance(form, int):
         return encode(form)
     return form
@@ -142,6 +156,7 @@ def call_digest(
     parameters: Parameters,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
+    is_typed: bool = False,
 ) -> str:
     """A digest of a call: of its task and all arguments, even if ``lock_args`` leaves some out.
 
@@ -158,6 +173,7 @@ def call_digest(
         lock_args=None,
         args=args,
         kwargs=kwargs,
+        is_typed=is_typed,
     )
     return key_digest(key)
 
@@ -172,12 +188,14 @@ class _BoundArguments:
         bound: BoundCall,
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
+        is_typed: bool,
     ) -> None:
         self._task_name = task_name
         self._parameters = parameters
         self._args = args
         self._kwargs = kwargs
         self._bound = bound
+        self._is_typed = is_typed
 
     def counted_values(self, lock_args: LockArgs) -> CountedValues:
         """The canonical forms of the values that go into the lock key, as ``lock_args`` chooses."""
@@ -192,9 +210,8 @@ class _BoundArguments:
 
     def _all_values(self) -> dict[str, Any]:
         """The canonical forms of all arguments, by name. Surplus ones go under ``*`` and ``**``."""
-        values = self._bound.arguments
-        if not are_plain(values.values()):
-            values = {name: self._canonical_form(name, value) for name, value in values.items()}
+        arguments = self._bound.arguments
+        values = {name: self._canonical_form(name, value) for name, value in arguments.items()}
         if self._bound.more_args:
             values["*"] = [self._canonical_form("*", value) for value in self._bound.more_args]
         if self._bound.more_kwargs:
@@ -207,7 +224,7 @@ class _BoundArguments:
     def _canonical_form(self, argument: str, value: Any) -> Any:
         """The canonical form of an argument's value. An error names ``argument``, not the value."""
         try:
-            return canonical(value)
+            return canonical(value, self._is_typed)
         except NoCanonicalFormError as error:
             if self._parameters.is_default(argument, self._args, self._kwargs):
                 # For example, a sentinel object. It is never sent, so one form for all will do.

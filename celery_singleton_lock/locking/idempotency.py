@@ -28,6 +28,7 @@ def idempotency_values(
     lock_args: LockArgs,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
+    is_typed: bool,
 ) -> CountedValues:
     """The canonical forms of the arguments that ``key`` and ``lock_args`` name, by their names.
 
@@ -38,7 +39,7 @@ def idempotency_values(
         KeyDerivationError: A part of the key is missing or empty, or has no canonical form.
     """
     try:
-        parts = counted_values(task_name, parameters, key, args, kwargs)
+        parts = counted_values(task_name, parameters, key, args, kwargs, is_typed)
     except KeyDerivationError as error:  # it blames the wrong option
         argument = error.argument.replace("lock_args", "lock_idempotency_key")
         reason = error.reason.replace("lock_args", "lock_idempotency_key")
@@ -54,34 +55,38 @@ def idempotency_values(
         if _is_empty(value):
             raise KeyDerivationError(task_name, name, _EMPTY)
     if lock_args and not callable(lock_args):
-        of_lock = counted_values(task_name, parameters, lock_args, args, kwargs)
+        of_lock = counted_values(task_name, parameters, lock_args, args, kwargs, is_typed)
         values.update(zip(lock_args, of_lock, strict=True))
     return values
 
 
-def arguments_digest(parameters: Parameters, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+def arguments_digest(
+    parameters: Parameters, args: Sequence[Any], kwargs: Mapping[str, Any], is_typed: bool
+) -> str:
     """A digest of a call's arguments, to notice when one key is used for different calls.
 
     It leaves out those that have their default, so that a deploy can add an optional parameter.
     """
     bound = parameters.bind(args, kwargs)
-    texts = {name: _as_text(value) for name, value in bound.arguments.items()}
+    texts = {name: _as_text(value, is_typed) for name, value in bound.arguments.items()}
     for name, default in parameters.defaults.items():
-        if texts.get(name) == _as_text(default):
+        if texts.get(name) == _as_text(default, is_typed):
             del texts[name]
-    text = encode([texts, _as_text([bound.more_args, bound.more_kwargs])])
+    text = encode([texts, _as_text([bound.more_args, bound.more_kwargs], is_typed)])
     return blake2b(text.encode(), digest_size=8).hexdigest()
 
 
-def _as_text(value: Any) -> str:
+def _as_text(value: Any, is_typed: bool) -> str:
     try:
-        return encode(canonical(value))
+        return encode(canonical(value, is_typed))
     except Exception:  # noqa: BLE001 -- the user's conversion may raise anything
         return ""  # only pickle can send it, and all such values count as equal
 
 
 def _is_empty(form: Any) -> bool:
     """Whether a canonical form stands for a missing value, or is a list with one. 0 is a value."""
+    if isinstance(form, int):
+        return False
     if isinstance(form, str):
         return not form.strip()
     if isinstance(form, (list, tuple)):

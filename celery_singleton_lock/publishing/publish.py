@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ..locking.canonical import are_plain
+from ..locking.canonical import LEAVES
 from ..messages.delivery import new_message_id
 from ..messages.headers import TERMINATED
 from ..options.lock_options import LockOptions
@@ -95,7 +95,7 @@ def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     for value in values:
         if type(value) is int and value.bit_length() > 64:
             return False  # one with thousands of digits has no key
-    return are_plain(values)
+    return LEAVES.issuperset(map(type, values))
 
 
 def with_message_id(message: Mapping[str, Any]) -> dict[str, Any]:

@@ -272,7 +272,7 @@ def test_nobody_gets_the_result_of_another_task_lock_key_or_tenant(
     options = {"lock_idempotency_key": key, "lock_args": lock_args, "lock_scope": scope}
     office = box_office(lock_headers="tenant", **options)
     office.define("refund", lock_headers="tenant", **options)
-    calls = list(itertools.product(("buy", "refund"), (1, 2), (1, 2, "1"), ("acme", "zen", None)))
+    calls = list(itertools.product(("buy", "refund"), (1, 2), (1, 2, "01"), ("acme", "zen")))
     office.script = [lambda task: [task.name, *task.request.args, task.request.tenant]] * len(calls)
     chance = random.Random(0)
     results = []

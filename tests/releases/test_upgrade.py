@@ -167,6 +167,21 @@ def test_a_success_covers_its_repeats_also_with_a_new_key_that_names_all_paramet
     assert answered == {name: f"done by {shop.id_of(name)}" for name in remembering}
 
 
+@after("finished_orders", "keyed_orders")
+def test_a_success_covers_a_repeat_that_reaches_a_worker(reopen):
+    """These orders have a UUID, whose form in keys has changed since."""
+    shop = reopen()
+    earlier = {*shop.runs(), shop.id_of("Bob")}
+
+    with shop.worker():
+        for name, task in shop.tasks.items():
+            repeat = task.apply_async(ORDER, headers=HEADERS, task_id=f"{name} again")
+            answer = f"done by {shop.id_of('Ann')}" if name == "keyed" else states.REVOKED
+            assert shop.outcome(repeat.id) == answer
+
+    assert earlier.issuperset(shop.runs())
+
+
 @after("displaced_call")
 def test_a_displaced_call_runs_and_leaves_the_reservation_of_the_next_one(reopen):
     shop = reopen()

@@ -114,7 +114,8 @@ OF_TEXTS = {
     "task id": (parsing.parse_task_ids, PASTED),
     "name": (partial(parsing.names_like, known=["shop.buy"]), PASTED),
     "lock": (lambda text: lookup.match_locks(text, [LockStatus(KEY, None, 0)], ""), PASTED),
-    "--args": (lambda text: [*parsing.other_spellings(parsing.parse_args(text))], CODE),
+    "--args": (parsing.parse_args, CODE),
+    "word": (parsing.parse_word, CODE),
     "--kwargs": (parsing.parse_kwargs, CODE),
     "call": (lambda text: parsing.parse_call(f"f{text})"), ["(", "(1", "(0x", *CODE]),
 }

@@ -1,11 +1,8 @@
-"""A shell has no types, so the commands look for the lock of each value that a word may mean."""
+"""A shell has no types, but a word names one lock, whichever way the callers spell that id."""
 
 from __future__ import annotations
 
 import json
-from datetime import date
-from decimal import Decimal
-from itertools import product
 from uuid import UUID
 
 import pytest
@@ -13,28 +10,14 @@ import pytest
 from celery_singleton_lock import SingletonTask, locks
 from celery_singleton_lock.testing import held
 
-TEXTS = [
-    "42",
-    "007",
-    "-1",
-    "1234e5678901",
-    "+15555550100",
-    "1.10",
-    "2026_05",
-    "true",
-    "null",
-    "[1]",
-]
-VALUES = [*TEXTS, 42, 1.5, UUID(int=7), date(2026, 5, 1), Decimal("1.10"), Decimal(42)]
+TEXTS = ["42", "007", "-1", "1234e5678901", "+15555550100", "1.10", "2026_05", "2026-05-01"]
+VALUES = [*TEXTS, 42, 1.5, UUID(int=7), str(UUID(int=7))]
 
 
 def by_account(account): ...
 
 
 def by_account_and_page(account, page): ...
-
-
-def by_ids(*ids): ...
 
 
 @pytest.fixture
@@ -63,51 +46,26 @@ def key_for(singleton_says, app):
 @pytest.mark.parametrize("command", ["holder", "discard", "limit"])
 @pytest.mark.parametrize("form", ["{}", "account={}"])
 @pytest.mark.parametrize("value", VALUES, ids=repr)
-def test_a_word_finds_the_lock_that_is_in_use(define, key_for, command, form, value):
+def test_a_word_names_its_lock(define, key_for, command, form, value):
     sync = define(by_account_and_page, lock_args="account")
 
     with held(sync.lock(value, 0), seats=1):
         assert key_for(command, form.format(value)) == sync.lock(value, 0).key
 
 
-@pytest.mark.parametrize("values", [*product([1, "1"], [2, "2"]), tuple("1234567")], ids=repr)
-def test_each_word_has_its_own_type(define, key_for, values):
-    sync = define(by_ids, lock_args="ids")
+@pytest.mark.parametrize(("word", "busy"), [("007", 7), ("1.5", "1.5"), ("true", "true")])
+def test_a_word_never_means_another_lock_because_that_is_in_use(define, key_for, word, busy):
+    sync = define(by_account)
+    while_idle = key_for("discard", word)
 
-    with held(sync.lock(*values)):
-        assert key_for("discard", *map(str, values)) == sync.lock(*values).key
+    with held(sync.lock(busy)):
+        assert key_for("discard", word) == while_idle != sync.lock(busy).key
 
 
-def test_the_number_comes_first_and_args_are_exact(define, key_for, singleton_says):
+def test_an_idle_lock_gets_its_override_whichever_way_it_is_called(define, key_for):
     sync = define(by_account)
 
-    with held(sync.lock("42")):
-        assert sync.lock(42).key in singleton_says("holder", "sync", "--args", "[42]")[1]
-        with held(sync.lock(42)):
-            assert key_for("discard", "42") == sync.lock(42).key
-
-
-def test_other_digits_are_never_taken_for_the_same_id(define, key_for):
-    sync = define(by_account)
-
-    with held(sync.lock(7)):
-        assert key_for("discard", "007") == sync.lock("007").key
-
-
-def test_a_pause_of_the_whole_task_does_not_make_the_number_look_used(app, define, key_for):
-    sync = define(by_account)
-
-    with held(sync.lock("42")):
-        locks(app).pause(sync, 60)
-        assert key_for("discard", "42") == sync.lock("42").key
-
-
-def test_an_override_is_found_again_when_its_lock_is_idle(define, key_for, singleton_says):
-    sync = define(by_account)
-    with held(sync.lock("42"), seats=1):
-        key_for("limit", "42")
-
-    assert singleton_says("limit", "sync", "account=42", "--reset")[0] == 0
+    assert key_for("limit", "42") == sync.lock("42").key == sync.lock(42).key
 
 
 def by_order(order): ...
@@ -155,15 +113,12 @@ def test_a_command_takes_the_fields_of_an_idempotency_key(define, key_for):
         assert key_for("holder", "42", "7") == sync.lock(ORDER).key
 
 
-def test_the_call_that_a_command_prints_can_be_pasted(define, singleton_says):
+def test_a_pasted_call_may_name_fields(define, singleton_says):
     sync = define(by_shop_and_order, lock_args=("shop", "order.sku", "order.item.id"))
-    words = "order.item.id=7", "shop=acme", "order.sku=42"
 
     with held(sync.lock("acme", ORDER, "")):
-        first, *_ = singleton_says("holder", "sync", *words)[1].splitlines()
-        code, said = singleton_says("holder", first.removeprefix("Matched "))
+        code, said = singleton_says("holder", "sync(order.item.id=7, shop='acme', order.sku='42')")
 
-    assert first == "Matched sync(order.item.id=7, shop='acme', order.sku='42')"
     assert (code, sync.lock("acme", ORDER, "").key in said) == (0, True)
 
 
@@ -188,10 +143,12 @@ def test_a_misspelt_field_changes_no_limit(app, define, singleton_says, words):
 
 
 def test_a_hint_for_named_arguments_keeps_their_names(define, singleton_says):
-    sync = define(by_account_and_page)
+    def by_page(account, page=0): ...
+
+    sync = define(by_page)
 
     with held(sync.lock(7, 1)):
-        _, said = singleton_says("holder", "sync", "--kwargs", '{"page": 1, "account": "7"}')
+        _, said = singleton_says("holder", "sync", '{"page": 1, "account": 7}')
 
     assert "Did you mean page=1, account=7?" in said
 

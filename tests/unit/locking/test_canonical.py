@@ -70,7 +70,11 @@ def key_or_error(value: Any) -> str:
         return str(error)
 
 
-texts = st.text() | st.text(st.characters(categories=["Cs", "Lu", "So"]), max_size=3)
+texts = (
+    st.text()
+    | st.text("-,017", max_size=3)
+    | st.text(st.characters(categories=["Cs", "Lu", "So"]), max_size=3)
+)
 leaves = st.one_of(
     st.none(),
     st.booleans(),
@@ -97,6 +101,7 @@ values = st.recursive(
     leaves,
     lambda inner: st.one_of(
         st.lists(inner, max_size=4),
+        st.lists(texts, max_size=2).map(lambda items: items * 20),
         st.lists(inner, max_size=4).map(tuple),
         st.dictionaries(keys, inner, max_size=4),
         st.dictionaries(keys, inner, max_size=4).map(OrderedDict),
@@ -119,6 +124,12 @@ values = st.recursive(
 @example({"\U0001f600": 1, "\uffff": 2, "\ud83d": 3})
 @example({"a": {"b": [1, {"c": {2}}]}})
 @example([10**5000])
+@example([*map(str, range(-20, 20))])
+@example([*map(str, range(20)), "1,2"])
+@example([*map(str, range(20)), 1])
+@example(["a"] * 20 + ["-1"])
+@example(dict.fromkeys(map(str, range(20)), "7"))
+@example(dict.fromkeys(range(20), 7))
 def test_the_fast_path_for_plain_values_gives_the_same_key_or_error(value):
     assert key_or_error(value) == key_or_error(the_long_way(value))
 

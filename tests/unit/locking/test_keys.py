@@ -6,6 +6,7 @@ import inspect
 import json
 import re
 import traceback
+from collections import Counter
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from itertools import takewhile
@@ -161,11 +162,13 @@ def with_types(value: Any) -> Any:
     if isinstance(value, dict):
         return ("dict", frozenset((with_types(k), with_types(v)) for k, v in value.items()))
     if isinstance(value, (set, frozenset)):
-        return (type(value), frozenset(with_types(item) for item in value))
+        return (type(value), frozenset(Counter(map(with_types, value)).items()))
     if isinstance(value, (float, Decimal, datetime, time)):  # -0.0 == 0.0, equal instants
         return (type(value), repr(value))
     if isinstance(value, (Size, Level)):  # these are what JSON makes of them
         return with_types(value.value)
+    if type(value) in (int, UUID):  # an id is its text
+        return (str, str(value))
     return (type(value), value)
 
 
@@ -204,7 +207,7 @@ def near(value: Any) -> st.SearchStrategy[Any]:
 @example(((1, 2), [1, 2]))
 @example(({1: "a"}, {"1": "a"}))
 @example((Size.SMALL, "small"))
-def test_two_values_share_a_key_exactly_when_json_merges_them(pair):
+def test_two_values_share_a_key_exactly_when_json_merges_them_or_they_spell_one_id(pair):
     one, other = pair
 
     assert (of_value(one) == of_value(other)) == (
@@ -534,7 +537,7 @@ def test_a_call_has_one_digest_however_it_is_spelt_and_other_calls_differ():
     spellings = {digest(1, 2), digest(1, b=2), digest(a=1, b=2)}
 
     assert len(spellings) == 1
-    assert spellings.isdisjoint({digest(1, 3), digest(2, 2), digest(1, "2")})
+    assert spellings.isdisjoint({digest(1, 3), digest(2, 2), digest(1, "02")})
 
 
 def test_the_same_arguments_of_another_task_are_another_call():
@@ -553,7 +556,7 @@ def test_a_digest_reveals_nothing_of_the_arguments():
 # For ever -------------------------------------------------------------------------------------
 
 
-def test_keys_are_what_they_were_in_the_first_release():
+def test_keys_are_those_on_record():
     assert golden_calls.golden() == golden_calls.on_record()
 
 

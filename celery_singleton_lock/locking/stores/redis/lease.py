@@ -191,6 +191,7 @@ class RedisLease(RedisServer):
             "yields_to_any": int(queued.yields_to_any),
             "ignores_holder": int(queued.ignores_holder),
             "due_in_ms": to_ms(queued.due_in) if queued.due_in else None,
+            "only_looks": int(queued.only_looks),
             "own_arguments": queued.arguments,
             "unfit_holder": queued.unfit_holder,
             "unfit_twin": queued.unfit_twin,

@@ -23,6 +23,7 @@
 -- ARGV  [covers_older]    1 if a success also covers the calls that were due before it started
 -- ARGV  [unfit_holder]    task id of a run that is no reason to refuse, if it has the lock
 -- ARGV  [unfit_twin]      the same, if it has the reservation
+-- ARGV  [only_looks]      1 to reserve nothing, whatever the answer says
 -- ARGV  [own_arrival_us]  if a worker asks: when the call came for the lock, or 0 for now
 -- Returns  words with spaces between them, because a client reads a table more slowly. The holder
 --          is the run that has succeeded, or has the lock or the reservation now:
@@ -161,9 +162,11 @@ elseif has_no_rival and call_key and not (newest or holder) then
 end
 local answer = table.concat({key_number(key), "1", own_pid, since_us, "0", holder and "1" or "0",
   "1 0", "", #own_task_id, #own_worker, own_task_id .. own_worker}, " ")
-if own_arrival_us and queued_key and twin and tonumber(since_us) < tonumber(twin.since_us) then
+local is_twin_newer = own_arrival_us and queued_key and twin
+  and tonumber(since_us) < tonumber(twin.since_us)
+if is_twin_newer or only_looks then  -- a newer twin keeps the key
   force_replication()
-  return answer  -- the twin came later, and keeps the key
+  return answer
 end
 redis.call("HSET", key, "owner_token", "", "heir", "",
   "task_id", own_task_id, "worker", own_worker, "pid", own_pid, "call", own_call,

@@ -1,8 +1,8 @@
 -- Tells calls apart that have one idempotency key, but differ in their other arguments.
 --
--- The field arguments of a lock, a reservation or a record has a task id and a digest of that run's
--- arguments. A retry adds the digest of its own to that of its first attempt. The field may stay when
--- the entry is passed on, and earlier releases do not write it. Their runs count as equal.
+-- The field arguments of a lock, a reservation or a record has a task id and the digests of that run's
+-- arguments: see Window in stores/data.py. Two runs are equal if they have a digest in common. The field
+-- may stay when the entry is passed on, and earlier releases do not write it. Their runs count as equal.
 
 local function note_arguments(key, task_id, digests)
   if digests then
@@ -15,5 +15,10 @@ local function has_other_arguments(key, task_id, digests)
     return false
   end
   local written_by, theirs = string.match(redis.call("HGET", key, "arguments") or "", "^(.*) (.*)$")
-  return written_by == task_id and not string.find(theirs, string.match(digests, "^%x+"), 1, true)
+  for digest in string.gmatch(digests, "%x+") do
+    if written_by ~= task_id or string.find(theirs, digest, 1, true) then
+      return false
+    end
+  end
+  return true
 end
