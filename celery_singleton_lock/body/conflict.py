@@ -401,7 +401,8 @@ class ConflictHandler:
         except Exception as error:
             fail_downstream(run.task, error)
             raise
-        return options.policy_named(name)
+        policy = options.policy_named(name)
+        return POLICIES["wait"] if policy.shares_result and run.lacks_headers else policy
 
     def _decide(self, conflict: Conflict) -> Outcome:
         """The decision of the policy. A stopping worker requeues instead of waiting."""

@@ -19,9 +19,9 @@ def warn_of_doubtful_key(run: Run) -> None:
     absent = [header for header in options.lock_headers if header not in values]
     if absent and warned.is_new(f"absent {name}"):
         logger.warning(
-            "A call of task %s does not have the header %s, so it shares its lock with the other "
-            "calls that lack it. If that is not intended, check the spelling in lock_headers, and "
-            "set the header wherever the task is sent",
+            "A call of task %s does not have the header %s, so it shares its lock, but no result, "
+            "with the other calls that lack it. If that is not intended, check the spelling in "
+            "lock_headers, and set the header wherever the task is sent",
             name,
             ", ".join(absent),
         )

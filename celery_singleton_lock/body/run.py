@@ -229,6 +229,11 @@ class Run:
         return self.key != self.named_key
 
     @property
+    def lacks_headers(self) -> bool:
+        """Whether one of its ``lock_headers`` is absent. An equal call may be another tenant's."""
+        return self.options.lacks_headers(self.task.request.headers)
+
+    @property
     def is_result_ignored(self) -> bool:
         """Whether the run's result is not stored, as with ``ignore_result``."""
         return ignores_result(self.task, vars(self.task.request))

@@ -10,9 +10,11 @@ from urllib.parse import urlencode
 
 from celery.app import app_or_default
 from celery.app.utils import find_app
+from django.conf import settings
 from django.contrib import admin, messages
 from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import PermissionDenied
+from django.db import connection
 from django.http import Http404
 from django.template.response import TemplateResponse
 from django.urls import path, reverse
@@ -143,6 +145,10 @@ class LockAdmin(admin.ModelAdmin):
     has_change_permission = has_add_permission
     has_delete_permission = has_add_permission
 
+    def has_view_permission(self, request: Any, obj: Any = None) -> bool:
+        """With django-tenants, only in the public schema, because all tenants' locks are shown."""
+        return _is_public_schema() and super().has_view_permission(request, obj)
+
     def has_module_permission(self, request: Any) -> bool:
         """Show the menu entry only to those who may follow it."""
         return bool(self.has_view_permission(request))
@@ -175,7 +181,8 @@ class LockAdmin(admin.ModelAdmin):
 
         @wraps(view)
         def guarded(request: Any) -> Any:
-            if not self.has_view_permission(request):
+            # A subclass may have its own rule for who gets the permission.
+            if not (_is_public_schema() and self.has_view_permission(request)):
                 raise PermissionDenied
             token = APP_NAME.set(self.celery_app_name or _app_name(self._app()))
             try:
@@ -247,6 +254,11 @@ class LockAdmin(admin.ModelAdmin):
         }
         request.current_app = self.admin_site.name
         return TemplateResponse(request, "admin/singleton_locks/page.html", context)
+
+
+def _is_public_schema() -> bool:
+    public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
+    return bool(getattr(connection, "schema_name", public) == public)
 
 
 def _may_see_arguments(request: Any) -> bool:

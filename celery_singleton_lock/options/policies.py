@@ -158,6 +158,15 @@ class SkipMismatch(SkipRepeat):
     )
 
 
+class SkipWithoutHeader(SkipRepeat):
+    """The run is skipped, and gets no result: that may belong to another tenant."""
+
+    log_line = (
+        "Task %s[%s] skipped, and gets no result because it lacks one of its lock_headers: an "
+        "equal call with the lock %s has already %s"
+    )
+
+
 @dataclass(frozen=True)
 class AnswerRepeat(SkipRepeat):
     """The run is skipped too, but ends as SUCCESS, with the value that the equal call returned."""

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from functools import partial
 from uuid import UUID, uuid4
 
 import pytest
-from celery import Celery
+from celery import Celery, Task
 from celery.app.trace import build_tracer
 from celery.signals import before_task_publish
 
@@ -272,6 +274,108 @@ def test_an_eager_call_and_protocol_1_have_the_same_key(site):
 
     assert states == ["REVOKED", "SUCCESS"]
     assert site.receive().delivery.key == key_of(task, "acme")
+
+
+@pytest.mark.parametrize("headers", [{}, {"tenant": ""}, {"region": "eu"}], ids=str)
+@pytest.mark.parametrize("scope", ["one_in_total", "one_running"])
+def test_a_repeat_that_lacks_a_header_gets_no_result(site, headers, scope):
+    options = {"lock_headers": "tenant, region", "lock_scope": scope}
+    task = site.task(lock_idempotency_key="doc", **options)
+    results = []
+
+    for _ in range(2):
+        results.append(task.apply_async((7,), headers=headers))
+        site.run()
+    results.append(task.apply((7,), headers=headers))
+
+    assert [result.state for result in results] == ["SUCCESS", "REVOKED", "REVOKED"]
+    assert "lacks one of its lock_headers" in str(results[1].result)
+    assert len(site.ran) == 1
+
+
+@pytest.mark.parametrize("on_conflict", ["join", lambda conflict: "join"])
+@pytest.mark.parametrize(("name", "runs"), [("acme", 1), (None, 2)])
+def test_only_a_call_that_has_its_headers_joins_another(site, on_conflict, name, runs):
+    def meet_the_second(task):
+        if len(site.ran) == 1:
+            with ThreadPoolExecutor(1) as other_slot:
+                other_slot.submit(site.run).result()
+
+    task = site.task(meet_the_second, on_conflict=on_conflict)
+    results = [send(task, name) for _ in range(2)]
+
+    site.run()
+    site.run()
+
+    assert ([result.state for result in results], len(site.ran)) == (["SUCCESS"] * 2, runs)
+
+
+# --- tenant-schemas-celery; worker/test_tenants.py has the real one ---
+
+TenantTask = type("TenantTask", (Task,), {"__module__": "tenant_schemas_celery.task"})
+SHARED = {"lock_headers": (), "on_conflict": "wait"}
+
+
+def tenant_task(site, bases=(SingletonTask, TenantTask), **options):
+    def invoice(doc): ...
+
+    base = type("Base", bases, {})
+    return site.app.task(base=base, shared=False, lazy=False, lock_args="doc", **options)(invoice)
+
+
+@pytest.mark.parametrize("bases", [(SingletonTask, TenantTask), (TenantTask, SingletonTask)])
+@pytest.mark.parametrize("setting", [None, "region"])
+@pytest.mark.parametrize("options", [{}, {"on_conflict": "wait"}], ids=str)
+def test_a_tenant_task_needs_the_setting_that_its_error_shows(site, bases, setting, options):
+    site.app.conf.singleton_lock_headers = setting
+    with pytest.raises(ConfigurationError, match="is a TenantTask") as raised:
+        tenant_task(site, bases, **options)
+
+    (pasted,) = re.findall('singleton_lock_headers = "(.*?)"', str(raised.value))
+    site.app.conf.singleton_lock_headers = pasted
+
+    headers = tenant_task(site, bases, name="corrected", **options).lock_headers
+    assert headers == ("_schema_name", *filter(None, [setting]))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({"on_conflict": name} for name in (None, "skip", "fail", "join", "rerun", "interrupt")),
+        {"on_conflict": lambda conflict: "wait"},
+        {"on_conflict": None, "lock_debounce": 5},
+        {"lock_idempotency_key": "doc"},
+        {"lock_idempotency_key": "doc", "lock_scope": "one_running"},
+        {"lock_duplicate_window": 5},
+        {"lock_scope": "one_in_total"},
+        {"lock_scope": "one_queued_one_running"},
+        {"lock_headers": "region", "on_conflict": "skip"},
+    ],
+)
+def test_tenants_cannot_share_a_lock_that_drops_or_answers_calls(site, options):
+    site.app.conf.singleton_lock_headers = "_schema_name"
+
+    with pytest.raises(ConfigurationError, match="lock_headers leave out _schema_name"):
+        tenant_task(site, **SHARED | options)
+    tenant_task(site, name="for each tenant", **SHARED | options | {"lock_headers": None})
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"lock_limit": 3},
+        {"lock_rate": "5/s", "lock_limit": 3, "on_conflict": None},
+        {"lock_scope": "workflow"},
+    ],
+    ids=str,
+)
+def test_tenants_may_share_a_limit_or_a_rate(site, options):
+    assert tenant_task(site, **SHARED | options).lock_headers == ()
+
+
+def test_a_base_without_a_body_needs_no_header(site):
+    assert type("Base", (SingletonTask, TenantTask), {}).bind(site.app)
 
 
 # --- keys and options ---

@@ -15,7 +15,6 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from support.apps.worker_app import open_gate
-from support.pages import ROOT, blocks
 from support.servers import missing
 from support.waiting import DEADLINE, wait_until
 from support.worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
@@ -93,9 +92,9 @@ def test_each_tenant_is_served_and_only_meets_its_own_calls(fleet, history, labe
     assert "different lock key" not in fleet.logs()
 
 
-def test_with_the_manuals_subclass_only_the_public_schema_has_the_admin_page(fleet):
-    page = blocks(ROOT / "docs" / "how-to" / "django.md")
-    subclass = next(block.text for block in page if block.name == "orders/admin.py")
+def test_only_the_public_schema_has_the_admin_page(fleet):
+    assert in_site(fleet, "visit", "acme", "public") == ["False"] * 2 + ["True"] * 2
 
-    assert in_site(fleet, "visit", "", "acme") == ["True"] * 2  # what the manual warns of
-    assert in_site(fleet, "visit", subclass, "acme", "public") == ["False"] * 2 + ["True"] * 2
+
+def test_a_task_is_refused_if_tenants_would_share_its_results(fleet):
+    assert " ".join(in_site(fleet, "share")).startswith("Task shared is a TenantTask, but")

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.contrib import admin
 from django.db import connection
 
-from celery_singleton_lock import SingletonTask
+from celery_singleton_lock import ConfigurationError, SingletonTask
 from support.apps.worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history
 from support.tasks.history import Run
 
@@ -84,9 +84,16 @@ def call(name, label, how, *schemas):
         print(result.id)
 
 
-def visit(code, *schemas):
-    """Print for each schema whether its superuser may see the locks, after running this code."""
-    exec(code, {})
+def share():
+    options = {"base": TenantSingletonTask, "lock_headers": (), "lock_idempotency_key": "label"}
+    try:
+        app.task(name="shared", bind=True, lazy=False, **options)(index)
+    except ConfigurationError as error:
+        print(error)
+
+
+def visit(*schemas):
+    """Print for each schema whether its superuser may see the locks."""
     request = SimpleNamespace(user=apps.get_model("auth.User")(is_superuser=True))
     page = admin.site._registry[apps.get_model("singleton_locks.Lock")]
     for schema in schemas:
@@ -95,4 +102,4 @@ def visit(code, *schemas):
 
 
 if __name__ == "__main__":
-    {"create": create, "call": call, "visit": visit}[sys.argv[1]](*sys.argv[2:])
+    {"create": create, "call": call, "share": share, "visit": visit}[sys.argv[1]](*sys.argv[2:])
