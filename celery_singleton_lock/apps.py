@@ -13,12 +13,10 @@ from typing import Any
 
 from celery import current_app
 from django.apps import AppConfig
-from django.conf import settings
 from django.core import checks
 
 from .compatibility import explain, missing
 from .errors import ConfigurationError
-from .escaping import MUTED, TO_UNMUTE, are_loggers_muted
 from .internals import django_fixups
 from .options.parsing import errors_deferred
 
@@ -26,27 +24,13 @@ __all__ = ["SingletonConfig"]
 
 
 class SingletonConfig(AppConfig):
-    """Has ``manage.py check`` report wrong lock options, and muted loggers."""
+    """Has ``manage.py check`` report wrong lock options."""
 
     name = "celery_singleton_lock"
 
     def ready(self) -> None:
-        """Register the checks."""
+        """Register the check."""
         checks.register(check_options)
-        checks.register(_check_logging)
-
-
-def _check_logging(**_: Any) -> list[checks.CheckMessage]:
-    """Warn if ``LOGGING`` disables our loggers in a worker, which imports us before Django."""
-    config = settings.LOGGING
-    is_muted = are_loggers_muted()
-    if config and settings.LOGGING_CONFIG == "logging.config.dictConfig":
-        is_named = SingletonConfig.name in config.get("loggers", ())
-        if config.get("disable_existing_loggers", True) and not is_named:
-            is_muted = True
-    if not is_muted:
-        return []
-    return [checks.Warning(f"{MUTED}.", hint=f"{TO_UNMUTE}.", id="celery_singleton_lock.W003")]
 
 
 def check_options(**_: Any) -> list[checks.CheckMessage]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import threading
 from contextlib import nullcontext
-from functools import partial
 from hashlib import blake2b
 from typing import Any
 
@@ -105,27 +104,32 @@ def _plain_argument(value: Any) -> Any:
 _PLAIN_ARGUMENTS = _PlainArguments()
 
 
+class _OurLogger(logging.Logger):
+    """What our loggers add to the logger class of the process."""
+
+    @property
+    def disabled(self) -> bool:
+        """Never. ``dictConfig()`` disables all loggers that exist, and so would hide a lost lock.
+
+        A level still silences them.
+        """
+        return False
+
+    @disabled.setter
+    def disabled(self, _: bool) -> None:
+        pass
+
+    def handle(self, record: logging.LogRecord) -> None:
+        """Pass a record to the handlers. In our threads, the process must not fork meanwhile."""
+        is_ours = threading.current_thread().name.startswith("singleton-")
+        with without_forks() if is_ours else nullcontext():
+            super().handle(record)
+
+
 def get_logger(module: str) -> logging.Logger:
     """The logger of one of our modules. It escapes and shortens the arguments of log lines."""
     logger = logging.getLogger(module)
-    logger.addFilter(_PLAIN_ARGUMENTS)
-    logger.handle = partial(_handle, logger)  # type: ignore[method-assign]
+    if not isinstance(logger, _OurLogger):
+        logger.addFilter(_PLAIN_ARGUMENTS)
+        logger.__class__ = type("Logger", (_OurLogger, type(logger)), {})
     return logger
-
-
-def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
-    """Pass a record to the handlers. In a thread of ours, the process must not fork meanwhile."""
-    is_ours = threading.current_thread().name.startswith("singleton-")
-    with without_forks() if is_ours else nullcontext():
-        type(logger).handle(logger, record)
-
-
-MUTED = "The warnings of celery-singleton-lock are not logged, because of disable_existing_loggers"
-TO_UNMUTE = 'Add "celery_singleton_lock": {} to the "loggers" of your logging configuration'
-
-
-def are_loggers_muted() -> bool:
-    """Whether logging was configured after our loggers were made, and has disabled them."""
-    loggers = logging.root.manager.loggerDict.copy()
-    ours = (logger for name, logger in loggers.items() if name.startswith(f"{__package__}."))
-    return any(getattr(logger, "disabled", False) for logger in ours)

@@ -16,6 +16,7 @@ from ..callers.results import DuplicateTaskError, RedeliverLocally, Requeued, Sk
 from ..errors import LockHeldError, SingletonError
 from ..escaping import get_logger
 from ..messages.headers import PINNED_KEY, Waiting
+from ..messages.reprs import arguments_for_log
 from ..messages.requeueing import (
     UNTRIED_FOR,
     BrokerDownError,
@@ -89,7 +90,7 @@ def end_at_shutdown(run: Run, reason: SingletonError) -> NoReturn:
     task = run.task
     if task.acks_late:
         raise Reject(str(reason), requeue=True)
-    log_lost_run(task.name, run.id, run.args, run.kwargs)
+    log_lost_run(task.name, run.id, arguments_for_log(vars(task.request), run.args, run.kwargs))
     if run.delivery.is_alone or not isinstance(reason, LockHeldError):
         raise reason
     holder = reason.holder

@@ -19,6 +19,7 @@ from billiard.exceptions import WorkerLostError
 from celery import bootsteps
 
 from ..app.locks import AppLocks
+from ..messages.reprs import arguments_for_log
 from ..messages.requeueing import RequeueError, log_lost_run, send
 from ..options.lock_options import is_enabled
 from ..state import StateKey
@@ -114,7 +115,8 @@ class LocalRedelivery:
                 # Change no headers. Try each queue once, even if it has just refused a message.
                 send(self._consumer.app, delivery, {}, is_last=delivery.queue not in tried)
             except RequeueError as error:
-                log_lost_run(request.name, request.id, request.args, request.kwargs)
+                arguments = arguments_for_log(request.request_dict, request.args, request.kwargs)
+                log_lost_run(request.name, request.id, arguments)
                 _end(request, delivery.is_alone, error)
             tried.add(delivery.queue)
 

@@ -27,6 +27,7 @@ from ..internals import open_pulls
 from ..messages.delivery import Delivery, new_message_id, note_queue
 from ..messages.headers import HEADER, Waiting
 from ..messages.other_brokers import is_untested
+from ..messages.reprs import arguments_for_log
 from ..messages.requeueing import RequeueError, send
 from ..messages.routing import source_queue
 from ..options.lock_options import is_enabled
@@ -111,11 +112,11 @@ class HandBack:
             self._refusing.add(delivery.queue)
             logger.error(
                 "Task %s[%s] may be lost: it could not be requeued (%s), and this broker may not "
-                "redeliver it. If it does not run, send it again with args=%r kwargs=%r",
+                "redeliver it. If it does not run, send it again with args=%s kwargs=%s",
                 headers["task"],
                 headers["id"],
                 error,
-                *parts[:2],
+                *arguments_for_log(headers, *parts[:2]),
                 extra=log_fields(headers["task"], task_id_str(headers["id"])),
             )
             return False

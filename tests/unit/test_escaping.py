@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import pickle
 
 import pytest
 
@@ -34,3 +35,22 @@ def test_control_characters_in_log_arguments_are_escaped(caplog, text, shown):
         get_logger("celery_singleton_lock.here").info("Task %s: %s, %.1f s", text, OSError(text), 7)
 
     assert caplog.messages == [f"Task {shown}: {shown}, 7.0 s"]
+
+
+def test_only_a_level_silences_our_loggers(caplog):
+    logger = get_logger("celery_singleton_lock.here")
+
+    logger.disabled = True  # as dictConfig() does to all that exist
+    logger.warning("heard")
+    with caplog.at_level(logging.ERROR, "celery_singleton_lock"):
+        logger.warning("unheard")
+
+    assert caplog.messages == ["heard"]
+    assert pickle.loads(pickle.dumps(logger)) is logger
+
+
+def test_our_loggers_keep_the_logger_class_of_the_process(monkeypatch):
+    theirs = type("Theirs", (logging.Logger,), {})
+    monkeypatch.setattr(logging.Logger.manager, "loggerClass", theirs)
+
+    assert isinstance(get_logger("celery_singleton_lock.of_their_class"), theirs)

@@ -13,7 +13,6 @@ import pytest
 
 from support.pages import ROOT, blocks
 from support.waiting import DEADLINE
-from support.worker.tiers import SLOW, row
 
 EXAMPLES = ROOT / "examples" / "testing"
 TESTS = {file.name: file.read_text("utf-8") for file in EXAMPLES.glob("*test*.py")}
@@ -114,24 +113,13 @@ def test_the_django_check_warns_if_there_is_no_celery_app(tmp_path):
     assert "celery_singleton_lock.W001" in output[0]
 
 
-@pytest.mark.parametrize(
-    ("config", "is_muted"),
-    [
-        ({"loggers": {"celery": {}}}, True),
-        ({"loggers": {"celery_singleton_lock": {}}}, False),
-        row(SLOW, {"disable_existing_loggers": False}, False),
-    ],
-)
-def test_the_check_and_doctor_say_if_logging_mutes_the_package(
-    project, private_server, config, is_muted
-):
+def test_djangos_logging_setting_does_not_silence_the_package(project):
+    config = {"version": 1, "handlers": {"out": {"class": "logging.StreamHandler"}}}
     with (project / "shop" / "settings.py").open("a") as settings:
-        settings.write(f"\nLOGGING = { {'version': 1, **config} }")
-        settings.write(f"\nCELERY_BROKER_URL = {private_server.url()!r}")
+        settings.write(f"\nLOGGING = {config | {'root': {'handlers': ['out']}}}")
+        settings.write("\nimport celery_singleton_lock")  # as a worker has done by then
+    unreadable = "from celery_singleton_lock.messages.headers import *; read_terms({TERMS: 0})"
 
-    check, exit_code = run(project, "manage.py", "check")
-    doctor, _ = run(project, "-m", "celery", "-A", "shop", "singleton", "doctor", "-t", "0.1")
+    said, _ = run(project, "manage.py", "shell", "-c", unreadable)
 
-    remedy = 'Add "celery_singleton_lock": {} to the "loggers"'
-    assert "No worker responded" in doctor
-    assert (remedy in check, remedy in doctor, exit_code) == (is_muted, is_muted, 0)
+    assert "Ignored the message header" in said

@@ -21,7 +21,7 @@ def new_request(channel, is_acknowledged, **more):
         ),
         acknowledged=is_acknowledged,
         delivery=Delivery("token", queue="orders"),
-        **{"id": "one", "name": "order", "args": (), "kwargs": {}, **more},
+        **{"id": "one", "name": "order", "args": (), "kwargs": {}, "request_dict": {}, **more},
     )
 
 
@@ -70,7 +70,8 @@ def test_a_run_is_received_again_after_a_reconnect_unless_it_has_started(has_beg
 def test_a_stopping_worker_fails_and_logs_each_run_that_it_cannot_requeue(monkeypatch, caplog):
     failures = Mock()
     redelivery = LocalRedelivery(SimpleNamespace(app=None, call_soon=Mock()))
-    runs = [new_request("new", True, on_failure=failures) for _ in range(3)]
+    call = {"args": ["secret"], "request_dict": {"argsrepr": "('***',)"}}
+    runs = [new_request("new", True, on_failure=failures, **call) for _ in range(3)]
     for run in runs:
         redelivery.accept(run, {})
     monkeypatch.setattr(local_redelivery, "send", Mock(side_effect=RequeueError))
@@ -79,3 +80,4 @@ def test_a_stopping_worker_fails_and_logs_each_run_that_it_cannot_requeue(monkey
 
     assert failures.call_count == 3
     assert sum("is lost" in record.message for record in caplog.records) == 3
+    assert caplog.text.count("args=('***',) kwargs={}") == 3
