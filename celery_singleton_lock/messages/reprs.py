@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from celery.app.amqp import AMQP
 from celery.utils.saferepr import saferepr
+
+#: Where Celery cuts its own texts by default. An app that cuts them sooner may mean to hide more.
+_USUAL_LENGTH = 1024
 
 
 def chosen_reprs(fields: Mapping[str, Any], args: Any, kwargs: Any) -> dict[str, Any]:
@@ -15,7 +17,7 @@ def chosen_reprs(fields: Mapping[str, Any], args: Any, kwargs: Any) -> dict[str,
     as_sent = [args, tuple(args)] if isinstance(args, list) else [args]
     chosen = {}
     for name, spellings in (("argsrepr", as_sent), ("kwargsrepr", [kwargs])):
-        usual = (saferepr(value, AMQP.argsrepr_maxsize) for value in spellings)
+        usual = (saferepr(value, _USUAL_LENGTH) for value in spellings)
         if fields.get(name) is not None and fields[name] not in usual:
             chosen[name] = fields[name]
     return chosen

@@ -27,7 +27,6 @@ from celery_singleton_lock.messages.headers import (
     PINNED_KEY,
     RESERVED,
 )
-from celery_singleton_lock.worker.startup_warnings import _names, _warnings_on_shared_headers
 from support.unit.another_run import another_holds
 from support.unit.messages import Hands
 from support.worker.operator_commands import run_command
@@ -253,14 +252,15 @@ def test_a_worker_warns_once_if_the_caller_has_derived_another_key(site, caplog,
 
 
 def test_calls_without_the_header_keep_their_old_key_and_are_warned_of_once(site, caplog):
-    task, plain = site.task(), site.task(name="plain", lock_name="index", lock_headers=())
+    plain_key = site.task(lock_headers=()).lock(7).key
+    del site.app.tasks["index"]
+    task = site.task()
 
     for headers in (None, {"tenant": None}, {"tenant": ""}):
         task.apply_async((7,), headers=headers)
-        assert site.run().delivery.key == plain.lock(7).key == key_of(task, None)
+        assert site.run().delivery.key == plain_key == key_of(task, None)
 
     assert caplog.text.count("does not have the header tenant") == 1
-    assert "have different lock_headers" in next(_warnings_on_shared_headers([task, plain], _names))
 
 
 def test_an_eager_call_and_protocol_1_have_the_same_key(site):

@@ -1,0 +1,60 @@
+"""Which tasks of an app have which lock name. Those that share one have to agree."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..errors import ConfigurationError
+from ..escaping import shorten
+from ..state import StateKey
+from .lock_options import LockOptions
+
+#: Of an app: lock name → task name → the options of that task.
+_TASKS = StateKey[dict[str, dict[str, LockOptions]]](dict)
+
+
+def add_task(app: Any, options: LockOptions) -> None:
+    """Note the lock name of a task that is being bound.
+
+    Raises:
+        ConfigurationError: Another task has that name, but other headers or another rate.
+    """
+    sharing = _TASKS.get(app).setdefault(options.lock_name, {})
+    for name, other in sharing.items():
+        if name != options.task_name:  # else it is defined again
+            _check_agreement(other, options)
+    sharing[options.task_name] = options
+
+
+def headers_of_lock(app: Any, lock_name: str) -> tuple[str, ...] | None:
+    """The ``lock_headers`` of the tasks with this lock name; ``None`` if there is none."""
+    sharing = _TASKS.get(app).get(lock_name)
+    return next(iter(sharing.values())).lock_headers if sharing else None
+
+
+def _check_agreement(first: LockOptions, second: LockOptions) -> None:
+    both = (
+        f"The tasks {first.task_name} and {second.task_name} share the lock_name "
+        f"{shorten(first.lock_name)}"
+    )
+    if first.lock_headers != second.lock_headers:
+        raise ConfigurationError(
+            f"{both}, but have different lock_headers ({first.lock_headers} and "
+            f"{second.lock_headers}), so they would not keep each other out. Give them the same "
+            "lock_headers"
+        )
+    if first.lock_rate and second.lock_rate and _rate(first) != _rate(second):
+        raise ConfigurationError(
+            f"{both}, but have different values for lock_rate ({_shown_rate(first)} and "
+            f"{_shown_rate(second)}), so one could exceed the other's quota. Give them the same "
+            "rate or the same callable. For separate quotas, give them separate lock names"
+        )
+
+
+def _rate(options: LockOptions) -> object:
+    return options.lock_rate if callable(options.lock_rate) else options.terms.rates
+
+
+def _shown_rate(options: LockOptions) -> str:
+    rate = options.lock_rate
+    return getattr(rate, "__name__", "a callable") if callable(rate) else repr(rate)
