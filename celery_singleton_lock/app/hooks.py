@@ -13,7 +13,7 @@ Request = TypeVar("Request")
 
 
 class LockKeys(NamedTuple):
-    """The two keys of a lock. They differ only within a workflow that holds this lock.
+    """The two keys of a lock. They differ only within a workflow or other code that holds it.
 
     Attributes:
         named: The lock that the user has named, which has the pauses and the rates.

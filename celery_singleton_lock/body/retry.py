@@ -45,7 +45,8 @@ def retry_call(run: Run, args: Any, kwargs: Any, headers: Any) -> Call | None:
     if args is None and kwargs is None and values == own:
         # The body may have changed the arguments in place, but this is still the same call. So
         # keep its key.
-        key = run.key.removeprefix(run.locks.address.key_prefix)
+        own_key = run.named_key if run.is_nested_start else run.key  # its retry is a start too
+        key = own_key.removeprefix(run.locks.address.key_prefix)
         same = task.request.args or (), task.request.kwargs or {}
         return Call(run.options, key, *same, is_key_pinned=True)
     if args is None:

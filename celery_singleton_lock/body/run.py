@@ -100,6 +100,7 @@ class Run:
             if the run :attr:`has_inner_lock`.
         is_key_pinned: Whether the key is that of an earlier attempt, whose arguments may have
             differed.
+        is_nested_start: Whether it counts towards a rate, although its caller holds the lock.
         lease: What the body sees as ``self.lease``.
         own_lease: The lease that the run has requested. Not set if its caller holds the lock.
         window: With ``lock_duplicate_window``: what to record if its body returns; else ``None``.
@@ -129,6 +130,7 @@ class Run:
     key = ""
     named_key = ""
     is_key_pinned = False
+    is_nested_start = False
     lease: Lease = NO_LEASE
     own_lease: StoreLease
     window: Window | None = None
@@ -225,7 +227,7 @@ class Run:
 
     @property
     def has_inner_lock(self) -> bool:
-        """Whether its own workflow holds the task's lock, so that it takes a lock inside that."""
+        """Whether its workflow or its caller holds the task's lock, so it takes one inside that."""
         return self.key != self.named_key
 
     @property

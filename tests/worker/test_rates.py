@@ -72,6 +72,17 @@ def test_tasks_with_one_lock_name_share_its_rate_and_their_runs_may_overlap(flee
     assert_rate(started(label), 2, 0.2)
 
 
+def test_requests_inside_tasks_count_and_go_ahead_of_the_calls_in_line(fleet, label):
+    results = fleet.send(tasks.export, label, count=100)
+
+    runs = sorted(result.get(timeout=DEADLINE) for result in results)
+
+    starts = sorted(start for run in runs for start in run)
+    assert len(set(starts)) == 500
+    assert min(later - start for start, later in zip(starts, starts[10:], strict=False)) > 0.099
+    assert runs[0][-1] < runs[50][0], "the first has not waited for all that were sent after it"
+
+
 def test_a_limit_and_a_rate_are_both_enforced(fleet, history, label):
     task = tasks.FIVE_A_SECOND["three"]
     results = fleet.send(task, label, count=7)

@@ -57,6 +57,18 @@ brisk_too = define("brisk_too", _call, lock_rate="2/0.2s", lock_name=brisk.lock_
 spaced = define("spaced", _call, lock_rate="1/0.1s")
 bulk = define("bulk", _call, lock_rate="50/0.25s", ignore_result=True)
 
+
+def _export(self, label):
+    """Returns when it has started, and then each of its four requests, by the store's clock."""
+    starts = [self.lease.fencing_token]
+    for _ in range(4):
+        with self.lock(label) as lease:
+            starts.append(lease.fencing_token)
+    return [start / 1_000_000 for start in starts]
+
+
+export = define("export", _export, lock_rate="10/0.1s")
+
 # No test sees the end of their period.
 hourly = define("hourly", _call, lock_rate="2/h", **LATE)
 fail = define("fail", _call, lock_rate="2/h", on_conflict="fail")

@@ -5,6 +5,7 @@
 -- rule may concern. A run's terms travel in its owner token, which is all that a hand-over knows.
 --
 -- USES  pause overrides rate
+-- CONST NESTED
 
 -- Whether a run has a limit or a rate. If not, no operator can give it one either.
 local function has_terms(owner_token)
@@ -30,6 +31,9 @@ end
 
 -- How many seats the lock has, given a run's limit and the smallest limit of the seated runs.
 local function seats_allowed(limit, smallest)
+  if limit == NESTED then  -- the code around it has a seat, and waits for it
+    return limit
+  end
   local own, override = math.min(limit, smallest or limit), limit > 0 and overrides().for_limit()
   if not override then
     return own

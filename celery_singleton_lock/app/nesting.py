@@ -1,0 +1,50 @@
+"""Code that asks for a lock which it holds already.
+
+As a rule it *re-enters* the lock, because it would wait for itself. But if only a rate limits the
+request, as for each page that a task fetches, it is a start of its own.
+
+Such a request must not wait for anything that waits for the code around it. So it goes ahead of the
+calls in line, which would also take the slots and starts that this code needs to finish. And it
+gets a seat whatever the limit, because an operator's limit may have left none.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+
+from ..locking.keys import lock_name_of, named_lock_key
+from ..locking.store_lease import StoreLease
+from ..locking.stores.terms import (
+    MOST_URGENT,
+    NESTED,
+    UNLIMITED,
+    secret_in,
+    terms_in,
+    with_urgency,
+)
+from .hooks import LockKeys
+
+
+def is_own_start(enclosing: StoreLease, limit: float | Callable[..., float]) -> bool:
+    """Whether a request with this ``lock_limit`` counts towards the rate, and does not re-enter."""
+    if callable(limit):
+        return terms_in(enclosing.request.owner_token).limit == UNLIMITED
+    return limit == math.inf
+
+
+def nested_keys(enclosing: StoreLease, keys: LockKeys) -> LockKeys:
+    """The keys of such a start. Without room beside the holder, it takes an inner lock."""
+    has_seats = terms_in(enclosing.request.owner_token).seats
+    if has_seats and not keys.is_inner:
+        return keys
+    prefix, _, _ = keys.named.partition("{")
+    inner = named_lock_key(prefix, lock_name_of(keys.named), os.urandom(20).hex())
+    return LockKeys(keys.named, inner)
+
+
+def nested_token(owner_token: str) -> str:
+    """The owner token of such a start."""
+    terms = terms_in(owner_token)._replace(seats=NESTED)
+    return terms.token(with_urgency(secret_in(owner_token), MOST_URGENT))
