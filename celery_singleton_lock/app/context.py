@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import warnings
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -232,12 +231,10 @@ def wrap_task_call(
             # A call in a hook, before or after the body, is a part of the run.
             with calling_directly(self):
                 return next_call(self, *args, **kwargs)
-        if (
-            run.shared_result
-        ):  # it has joined another run: return that run's value, and skip the body
+        if not run.is_started:
+            self._singleton_start_late(run)
+        if run.shared_result:  # it has joined another run, whose value replaces that of the body
             return run.shared_result[0]
-        if not run.is_started and self._singleton_options is not None:
-            _warn_of_missing_lock(self)
         run.is_in_body = True
         try:
             with run.work.around_body(run.lease) if run.work else nullcontext():
@@ -278,12 +275,3 @@ def _warn_if_mapped(task: Any) -> None:
             "task's function directly. Use a group instead",
             task.name,
         )
-
-
-def _warn_of_missing_lock(task: Any) -> None:
-    warnings.warn(
-        f"{task.name} runs without its lock, because before_start() in its class or in one of its "
-        "base classes does not call super(). Add super().before_start(task_id, args, kwargs) to "
-        "that method",
-        stacklevel=3,
-    )

@@ -111,8 +111,9 @@ class Run:
         started_at: With a window: when it got its lock, in seconds since the epoch.
         shared_result: Empty, or a tuple of the one value to return instead of calling the body, as
             under "join".
-        is_started: Whether ``before_start`` has been called for it.
-        was_refused: Whether that has skipped, requeued or failed it, so that its body did not run.
+        is_started: Whether it has begun to ask for its lock.
+        is_started_by_call: Whether that was in ``__call__``, and not in ``before_start``.
+        was_refused: Whether it was skipped, requeued or failed then, so that its body did not run.
         work: The coroutines and threads that its body has started, if the body can be interrupted.
         is_in_body: Whether its body is running now.
         has_returned: With a window: whether its body has returned, which is its success.
@@ -148,6 +149,7 @@ class Run:
     blocks_until = 0.0
 
     is_started = False
+    is_started_by_call = False
     was_refused = False
     _hold: Hold | None = None
     _abort: Abort | None = None

@@ -98,20 +98,6 @@ def test_a_direct_call_has_its_flask_context_and_takes_no_lock(app):
     assert task("anvil") == ("shop", 0)
 
 
-def test_a_run_warns_if_before_start_does_not_call_super(app):
-    class Forgetful(SingletonTask):
-        def before_start(self, *args):
-            """Does something else."""
-
-    def body(self, sku):
-        return sku
-
-    task = new_task(app, body, base=Forgetful)
-
-    with pytest.warns(UserWarning, match=r"without its lock, .* Add super\(\)\.before_start"):
-        assert task.delay("anvil").get() == "anvil"
-
-
 def test_only_the_body_is_in_the_flask_context(app):
     seen = {}
 

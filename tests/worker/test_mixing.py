@@ -49,6 +49,7 @@ def send(call):
 
 
 WAYS = ["bound", "shared", "ClassBased", "flask_last", "flask_first", "own_request", "django"]
+WAYS += ["without_super"]
 
 
 @pytest.mark.parametrize("way", WAYS)

@@ -76,6 +76,16 @@ flask_last = app.task(base=FlaskLast, bind=True, name="worker_app.flask_last")(_
 flask_first = app.task(base=FlaskFirst, bind=True, name="worker_app.flask_first")(_hold_in_context)
 
 
+class Logged(Task):
+    def before_start(self, task_id, args, kwargs):
+        """Celery's own is empty, so this does not call it."""
+
+
+@app.task(base=type("Both", (Logged, SingletonTask), {}), bind=True)
+def without_super(self, label):
+    return _hold(self, label)
+
+
 class MarkingRequest(Request):
     """Somebody's own request class."""
 
