@@ -90,8 +90,9 @@ def counted_values(
 ) -> CountedValues:
     """The canonical forms of the values that go into the lock key."""
     are_all_positional = len(args) == parameters.arity and not kwargs
-    if are_all_positional and (lock_args is None or lock_args == parameters.names):
-        forms = None if is_typed else _leaf_forms(zip(parameters.names, args))  # noqa: B905
+    do_all_count = lock_args is None or lock_args == parameters.names
+    if are_all_positional and do_all_count and not is_typed:
+        forms = _leaf_forms(zip(parameters.names, args))  # noqa: B905
         if forms is not None:
             return forms if lock_args is None else [*forms.values()]
     bound = parameters.bind(args, kwargs)
