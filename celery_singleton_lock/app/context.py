@@ -45,6 +45,7 @@ class _RunInContext(Protocol):
     lease: Lease
     shared_result: tuple[Any, ...]
     is_started: bool
+    start_error: Exception | None
     is_in_body: bool
     window: Any
 
@@ -231,6 +232,8 @@ def wrap_task_call(
             # A call in a hook, before or after the body, is a part of the run.
             with calling_directly(self):
                 return next_call(self, *args, **kwargs)
+        if run.start_error:  # a before_start of the user's has caught it
+            raise run.start_error
         if not run.is_started:
             self._singleton_start_late(run)
         if run.shared_result:  # it has joined another run, whose value replaces that of the body

@@ -10,9 +10,9 @@ gets a seat whatever the limit, because an operator's limit may have left none.
 
 from __future__ import annotations
 
-import math
 import os
-from collections.abc import Callable
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from ..locking.keys import lock_name_of, named_lock_key
 from ..locking.store_lease import StoreLease
@@ -24,14 +24,13 @@ from ..locking.stores.terms import (
     terms_in,
     with_urgency,
 )
+from ..options.lock_options import LockOptions
 from .hooks import LockKeys
 
 
-def is_own_start(enclosing: StoreLease, limit: float | Callable[..., float]) -> bool:
-    """Whether a request with this ``lock_limit`` counts towards the rate, and does not re-enter."""
-    if callable(limit):
-        return terms_in(enclosing.request.owner_token).limit == UNLIMITED
-    return limit == math.inf
+def is_own_start(options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Whether a request for this call's lock counts towards the rate, and does not re-enter."""
+    return options.lock_rate is not None and options.call_terms(args, kwargs).limit == UNLIMITED
 
 
 def nested_keys(enclosing: StoreLease, keys: LockKeys) -> LockKeys:

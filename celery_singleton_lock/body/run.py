@@ -114,6 +114,7 @@ class Run:
         is_started: Whether it has begun to ask for its lock.
         is_started_by_call: Whether that was in ``__call__``, and not in ``before_start``.
         was_refused: Whether it was skipped, requeued or failed then, so that its body did not run.
+        start_error: What has kept it from starting, until it ends.
         work: The coroutines and threads that its body has started, if the body can be interrupted.
         is_in_body: Whether its body is running now.
         has_returned: With a window: whether its body has returned, which is its success.
@@ -151,6 +152,7 @@ class Run:
     is_started = False
     is_started_by_call = False
     was_refused = False
+    start_error: Exception | None = None
     _hold: Hold | None = None
     _abort: Abort | None = None
     _is_released = False
@@ -326,6 +328,7 @@ class Run:
             is_reported: Whether Celery has stored the outcome. If not, the run does not count as a
                 success, so that a copy of its message can still give the caller a result.
         """
+        self.start_error = None  # its traceback refers to this run
         # The second call: after_return came first, and this is task_postrun. Only a reservation can
         # be left to cancel, because the first call may not have known that the run is over.
         if self._has_ended and RESERVED not in self.headers:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,14 +14,17 @@ _USUAL_LENGTH = 1024
 
 def chosen_reprs(fields: Mapping[str, Any], args: Any, kwargs: Any) -> dict[str, Any]:
     """The ``argsrepr`` and ``kwargsrepr`` in a message's fields, unless they are Celery's own."""
-    # JSON has made a list of the tuple that delay() sends.
-    as_sent = [args, tuple(args)] if isinstance(args, list) else [args]
     chosen = {}
-    for name, spellings in (("argsrepr", as_sent), ("kwargsrepr", [kwargs])):
-        usual = (saferepr(value, _USUAL_LENGTH) for value in spellings)
-        if fields.get(name) is not None and fields[name] not in usual:
-            chosen[name] = fields[name]
+    for name, value in (("argsrepr", args), ("kwargsrepr", kwargs)):
+        text = fields.get(name)
+        if text is not None and _bare(str(text)) != _bare(saferepr(value, _USUAL_LENGTH)):
+            chosen[name] = text
     return chosen
+
+
+def _bare(text: str) -> str:
+    """The text without what JSON changes on the way: tuples become lists, and keys get quotes."""
+    return re.sub(r"[][(),']", "", text)
 
 
 def arguments_for_log(fields: Mapping[str, Any], args: Any, kwargs: Any) -> tuple[Any, Any]:

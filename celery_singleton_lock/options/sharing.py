@@ -47,7 +47,8 @@ def _check_agreement(first: LockOptions, second: LockOptions) -> None:
         raise ConfigurationError(
             f"{both}, but have different values for lock_rate ({_shown_rate(first)} and "
             f"{_shown_rate(second)}), so one could exceed the other's quota. Give them the same "
-            "rate or the same callable. For separate quotas, give them separate lock names"
+            "rate or the same callable. For a quota of its own, a task can take the lock of a "
+            "further task for each request: with quota.lock(): ..."
         )
 
 

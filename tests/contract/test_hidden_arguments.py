@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from unittest.mock import Mock
 
@@ -57,12 +58,22 @@ def test_a_lost_call_is_logged_as_its_caller_shows_it(
 @pytest.mark.parametrize("sequence", [tuple, list])
 def test_what_nobody_hides_is_logged_whole(box_office, monkeypatch, logged, sequence):
     office = box_office()
-    event = "gig" * 5000
+    event = [(1, 2), {"a": {"b": {"c": "gig"}}}, "gig" * 5000]
     office.buy.apply_async(sequence([event]), {"order": "s3cret"}, kwargsrepr="***")
 
     lose_next_call(office, monkeypatch)
 
-    assert f"Send it again with args={[event]} kwargs=***" in logged()
+    assert f"Send it again with args={json.loads(json.dumps([event]))} kwargs=***" in logged()
+
+
+def test_a_retry_shows_its_own_arguments_if_none_are_hidden(box_office):
+    office = box_office()
+    office.script = [lambda task: task.retry(("gig", "new"), countdown=0)]
+    office.buy.delay("gig", {1: (1, 2)})
+
+    office.run()
+
+    assert office.take().headers["argsrepr"] == "('gig', 'new')"
 
 
 @pytest.mark.parametrize(

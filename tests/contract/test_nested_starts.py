@@ -74,7 +74,14 @@ def test_it_counts_if_a_callable_gives_the_terms(box_office, option):
     assert office.buy.apply(("gig", "all")).get() == 3
 
 
-@pytest.mark.parametrize("limit", [1, 2])
+def test_it_counts_inside_a_mutex_if_a_callable_gives_the_limit(box_office):
+    office = box_office(NO_WAIT, **QUOTA | {"lock_limit": lambda event, order: math.inf})
+
+    with lock(office.app, "events", "gig"):
+        assert count_requests(by_block, office.buy) == 4
+
+
+@pytest.mark.parametrize("limit", [1, 2, lambda event, order: 2])
 def test_with_another_limit_the_lock_is_only_entered_again(box_office, limit):
     office = box_office(NO_WAIT, lock_limit=limit, lock_rate="1/h")
 

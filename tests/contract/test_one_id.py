@@ -30,6 +30,8 @@ HOW = {"delay": dict, "own id": lambda: {"task_id": str(uuid4())}}
 
 @contextmanager
 def as_earlier_release(task):
+    task.app.finalize()  # or the first run would bind the task again
+
     def digest(options, *call):
         is_keyed = options.lock_idempotency_key
         return arguments_digest(options.parameters, *call, is_typed=True) if is_keyed else ""
@@ -91,6 +93,29 @@ def test_the_call_of_an_earlier_release_covers_its_repeat(box_office, way, call,
 
     assert first.successful()
     assert_done_once(office, first, repeat, how)
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+@pytest.mark.parametrize("repeat_runs", ["before", "after"])
+@pytest.mark.parametrize("event", ["17", "gig"])
+@pytest.mark.parametrize("way", ["a key", "a key that is the lock", "a window in the worker"])
+def test_its_retry_and_a_repeat_do_the_work_once(box_office, way, event, repeat_runs, is_pinned):
+    office = box_office(**ONCE[way])
+    office.script = [lambda task: task.retry(countdown=0)]
+    call = event, {"id": ID}
+    with as_earlier_release(office.buy):
+        office.buy.apply_async(call)
+        office.run()
+        retry = office.take()
+        if is_pinned:
+            retry.headers[PINNED_KEY] = office.buy.lock(*call).key.removeprefix("singleton:")
+    office.buy.apply_async(call, task_id="the repeat")
+    repeat = office.take()
+
+    for message in (repeat, retry) if repeat_runs == "before" else (retry, repeat):
+        office.run(message)
+
+    assert len(office.ran) == 2, "the attempt that failed, and one more"
 
 
 @pytest.mark.parametrize("how", HOW)

@@ -1,6 +1,8 @@
-"""A task takes its lock even if its ``before_start`` does not call ``super()``."""
+"""A task takes its lock even if its ``before_start`` does not call ``super()``, or hides errors."""
 
 from __future__ import annotations
+
+from contextlib import suppress
 
 import pytest
 from celery import Task
@@ -24,6 +26,12 @@ class Sometimes(SingletonTask):
             super().before_start(*args)
 
 
+class Careful(SingletonTask):
+    def before_start(self, *args):
+        with suppress(Exception):
+            super().before_start(*args)
+
+
 class WithContext(Logged, SingletonTask):
     def __call__(self, *args, **kwargs):
         return super().__call__(*args, **kwargs)
@@ -37,6 +45,7 @@ def assigned_later(box_office, **options):
 
 WAYS = {
     "a subclass": lambda new, **more: new(base=Sometimes, **more),
+    "one that catches errors": lambda new, **more: new(base=Careful, **more),
     "a mixin": lambda new, **more: new(base=type("Both", (Logged, SingletonTask), {}), **more),
     "with its own __call__": lambda new, **more: new(base=WithContext, **more),
     "the decorator": lambda new, **more: new(before_start=ignore, **more),
@@ -82,6 +91,14 @@ def test_an_eager_call_has_its_lock(box_office, way):
 
     assert office.buy.apply(("gig", 7)).get() is True
     assert office.buy.holder("gig", 7) is None
+
+
+def test_a_call_without_a_lock_key_fails_even_if_its_hook_catches_that(box_office):
+    office = box_office(base=Careful, lock_args="order.id")
+
+    result = office.buy.apply(("gig", {}))
+
+    assert (result.state, office.ran) == ("FAILURE", [])
 
 
 def test_it_is_started_once_it_has_its_lock(box_office):

@@ -71,7 +71,7 @@ def test_a_second_thread_gets_a_task_that_is_set_up(monkeypatch, task_cls, momen
             reach("on_bound")
 
     Base.__bound__ = False  # or Celery would not annotate its subclass
-    monkeypatch.setattr(task_setup, "note_task_lock", lambda *_: reach("options checked"))
+    monkeypatch.setattr(task_setup, "add_task", lambda *_: reach("options checked"))
 
     @app.task(base=Base, bind=True, shared=False)
     def report(self, month):

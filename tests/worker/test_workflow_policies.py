@@ -137,11 +137,13 @@ def test_a_rate_and_a_minimum_hold_count_from_the_first_run(flows, history, labe
     assert abs(second.fencing_token - first.fencing_token) >= 0.99 * SECONDS * 1e6  # Redis' clock
 
 
-@pytest.mark.parametrize(("name", "first"), [("skip", "retry"), ("paced", "back off")])
-def test_a_first_run_keeps_the_lock_for_its_retry(flows, history, label, name, first):
+@pytest.mark.parametrize(
+    ("name", "first", "other"), [("skip", "retry", "wait"), ("paced", "back off", "beside_paced")]
+)
+def test_a_first_run_keeps_the_lock_for_its_retry(flows, history, label, name, first, other):
     workflow = getattr(flows, name).delay(label, two_steps(flows, label), first)
     history.wait_for_starts(f"{label}-first")
-    second = flows.wait.delay(label)
+    second = getattr(flows, other).delay(label)
 
     assert [outcome(workflow), outcome(second)] == [label, "no steps"]
 
@@ -165,12 +167,13 @@ def test_steps_with_the_lock_of_their_workflow_wait_for_its_rate_without_a_slot(
     fleet, flows, history, label, kind, count
 ):
     steps = group(getattr(flows, f"inner{kind}").si(label) for _ in range(count))
-    workflow = getattr(flows, f"quota{kind}").delay(label, steps | flows.plain.si(f"{label}-last"))
+    quota = getattr(flows, f"quota{kind}")
+    workflow = quota.delay(label, steps | flows.plain.si(f"{label}-last"))
     history.wait_for_ends(label)
     wait_until_all_wait(fleet, count - 1)
     assert len(history.runs(label)) == 1  # the first task has had the other start
 
-    fleet.locks.set_limit(key_of(fleet, label), seconds=60, rate="1000/s")
+    fleet.locks.set_limit(quota.lock(label).key, seconds=60, rate="1000/s")
 
     assert outcome(workflow) == f"{label}-last"
     assert (len(history.runs(label)), most_at_once(history.runs(label))) == (count, 1)

@@ -30,7 +30,13 @@ from support.waiting import SHORT_TTL
 SECONDS = 1.5
 RERUN = {"acks_late": True, "reject_on_worker_lost": True}
 QUOTA = {"lock_limit": 5, "lock_rate": "2/h"}
-CALLABLE_QUOTA = {"lock_limit": lambda *_, **__: 5, "lock_rate": lambda *_, **__: "2/h"}
+# Other rates need lock names of their own.
+PACED = {"lock_name": "worker_app.paced_flow", "lock_limit": 2, "lock_rate": f"1/{SECONDS:g}s"}
+CALLABLE_QUOTA = {
+    "lock_name": "worker_app.callable_flow",
+    "lock_limit": lambda *_, **__: 5,
+    "lock_rate": lambda *_, **__: "2/h",
+}
 #: Workflow task → its options.
 WORKFLOWS = {
     "skip": {"on_conflict": "skip"},
@@ -42,7 +48,8 @@ WORKFLOWS = {
     "debounce": {"on_conflict": "debounce", **RERUN},
     "two": {"on_conflict": "wait", "lock_limit": 2},
     "two_by_callable": {"on_conflict": "wait", "lock_limit": lambda *args, **kwargs: 2},
-    "paced": {"on_conflict": "wait", "lock_limit": 2, "lock_rate": f"1/{SECONDS:g}s"},
+    "paced": {"on_conflict": "wait", **PACED},
+    "beside_paced": {"on_conflict": "wait", "lock_name": PACED["lock_name"]},
     "quota": {"on_conflict": "wait", **QUOTA},
     "quota_by_callable": {"on_conflict": "wait", **CALLABLE_QUOTA},
     "hourly": {"on_conflict": "wait", "lock_min_hold_from_start": SECONDS},

@@ -109,7 +109,9 @@ late = in_line(name="line_tasks.late", acks_late=True)(_run)
 impatient = in_line(name="line_tasks.impatient", lock_wait_timeout=2)(_run)
 patient = in_line(name="line_tasks.patient", lock_wait_timeout=PATIENCE)(_run)
 by_priority = in_line(name="line_tasks.by_priority", lock_order="priority")(_run)
-by_header = in_line(name="line_tasks.by_header", lock_headers="tenant")(_run)
+by_header = in_line(
+    name="line_tasks.by_header", lock_name="worker_app.line_of_tenant", lock_headers="tenant"
+)(_run)
 by_callable = in_line(
     name="line_tasks.by_callable", lock_args=lambda label, tenant, padding: (label, tenant)
 )(_run)

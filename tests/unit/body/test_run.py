@@ -71,7 +71,7 @@ def test_a_run_that_ends_without_its_lock_sends_no_long_traceback(app, store, po
     traced = deliver(task, **delivered(app, {"id": "mine"}))
 
     frames = [frame.name for frame in extract_tb(traced.retval.tb)]
-    assert frames == ["trace_task", "before_start"]
+    assert frames == ["trace_task", "before_start", "_singleton_start"]
 
 
 @pytest.mark.parametrize(("limit", "bodies"), [(1, 1), (3, 3), (None, 6)])
