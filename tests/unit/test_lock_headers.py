@@ -305,8 +305,9 @@ def test_only_a_call_that_has_its_headers_joins_another(site, on_conflict, name,
     results = [send(task, name) for _ in range(2)]
 
     site.run()
-    site.run()
+    waiting = site.run().waiting
 
+    assert waiting.joined == (results[0].id if name else "")
     assert ([result.state for result in results], len(site.ran)) == (["SUCCESS"] * 2, runs)
 
 
