@@ -13,8 +13,9 @@ holder's task id in its message, and is requeued without a place in line. At eac
    process was lost, it does so at once.
 
 A run that joins holds no lock, so its hooks see a null lease, and its only signal is
-``lock_refused``. Eager runs, broadcasts and copies of a message in several queues share nothing.
-The task has to store results, but a single call may still have ``ignore_result``.
+``lock_refused``. Eager runs, broadcasts, copies of a message in several queues and calls that lack
+one of their ``lock_headers`` share nothing. The task has to store results, but a single call may
+still have ``ignore_result``.
 """
 
 from __future__ import annotations
