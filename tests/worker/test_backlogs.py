@@ -804,13 +804,13 @@ def test_each_tenant_in_a_header_has_its_own_backlog(shared_fleet, label):
 @on_shared(redis=IN_CI)
 def test_a_worker_logs_once_that_a_line_ignores_priorities(shared_fleet, new_log, label):
     fleet, (worker,) = shared_fleet, shared_fleet.workers
-    log = new_log(worker)
-    with held(label):
-        sent = fleet.publish(one, label, count=3)
+    log, task = new_log(worker), line_tasks.by_arrival
+    with task.lock(label):
+        sent = fleet.publish(task, label, count=3)
         wait_until_all_wait(fleet, 3)
         assert "priority" not in log()
 
-        sent += fleet.publish(one, label, count=3, priority=6)
+        sent += fleet.publish(task, label, count=3, priority=6)
         wait_until_all_wait(fleet, 6)
 
     assert starts(label, 6) == sent

@@ -112,6 +112,8 @@ by_priority = in_line(name="line_tasks.by_priority", lock_order="priority")(_run
 by_header = in_line(
     name="line_tasks.by_header", lock_name="worker_app.line_of_tenant", lock_headers="tenant"
 )(_run)
+#: For one test alone, because a worker remembers the priorities that it has seen for a lock name.
+by_arrival = in_line(name="line_tasks.by_arrival", lock_name="worker_app.line_by_arrival")(_run)
 by_callable = in_line(
     name="line_tasks.by_callable", lock_args=lambda label, tenant, padding: (label, tenant)
 )(_run)
