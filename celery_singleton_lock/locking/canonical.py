@@ -109,10 +109,10 @@ def canonical(value: Any, is_typed: bool = False) -> Any:
 
 def _canonical_list(items: Sequence[Any], is_typed: bool) -> Any:
     if len(items) > _FEW and type(items) in _PLAIN_SEQUENCES:
-        if _are_own_forms(items):
-            return items
         if not is_typed and (numbers := _as_numbers(items)):
             return numbers
+        if _are_own_forms(items):
+            return items
     forms = []
     for item in items:
         if type(item) is str:
@@ -137,6 +137,8 @@ def _as_numbers(items: Sequence[Any]) -> Any:
 
     To read each number and write it again would take three times as long as the whole key.
     """
+    if type(items[0]) is not str or type(text_form(items[0])) is str:
+        return None
     try:
         text = ",".join(items)
     except TypeError:
