@@ -190,3 +190,5 @@ class StoreError(SingletonError):
         self.is_refused = is_refused
         #: Whether Redis did not answer. A starting worker then suggests checking the address.
         self._is_unanswered = False
+        #: If the store grants no locks for a few seconds: seconds until it is worth asking again.
+        self._retry_in = 0.0

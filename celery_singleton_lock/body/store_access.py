@@ -153,7 +153,7 @@ def _requeue_or_retry(
         locks.outages.record_failure(error, run.key)
         locks.shared.status.is_failing = True
         run.waiting = run.waiting.in_outage(asked_at)
-        delay = requeue_delay(run.waiting.requeues + tries)
+        delay = error._retry_in or requeue_delay(run.waiting.requeues + tries)
         try_requeue(run, delay, run.waiting.with_outage_requeue(), error)
         _sleep(run, delay, error)
         tries += 1

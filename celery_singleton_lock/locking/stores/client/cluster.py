@@ -77,7 +77,7 @@ class ClusterRoute(Route):
         def command(node: Connections, is_moving: bool) -> Any:
             return node.command(name, *words, is_moving=is_moving)
 
-        key_position = 2 if name == "EVAL" else 0
+        key_position = 2 if name.startswith("EVAL") else 0
         key = words[key_position] if len(words) > 1 else ""
         return self._ask(str(key), command)
 

@@ -13,6 +13,7 @@ from redis.retry import Retry
 from .cluster import ClusterRoute
 from .connections import Connections, Route
 from .credentials import with_guarded_provider
+from .one_address import OneAddress
 from .sentinel import PrimaryBySentinel
 from .url_hints import address_advice, check_tls
 from .urls import CLUSTER, SENTINEL, RedisAddress
@@ -55,9 +56,11 @@ class Endpoint:
     Attributes:
         address: The address.
         route: The connections.
+        database: The number of the database.
         is_cluster: Whether the address names a Redis Cluster.
         can_fail_over: Whether a replica may take over, in a cluster or by Sentinel.
-        confirmed_by: How many replicas have to confirm a lock, or ``ALL_REPLICAS``.
+        confirmed_by: How many replicas have to confirm a lock, or ``ALL_REPLICAS``. It is 0 if
+            :class:`OneAddress` decides that.
         sentinels: The Sentinels, if the address names any.
         longest_command: Seconds that a plain command may block. It has to end before the
             connection's time limit.
@@ -81,6 +84,7 @@ class Endpoint:
         self.confirmed_by = int(self.can_fail_over) if confirmed_by is None else confirmed_by
         self.sentinels: PrimaryBySentinel | None = None
         self.address = address
+        self.database = int(kwargs.get("db") or 0)
         self.route = self._route(address, partial(connection_class, **kwargs))
         advice = partial(address_advice, connection_kwargs=kwargs, is_tls=is_tls)
         self.address_advice: Callable[[str], str] = advice
@@ -104,6 +108,8 @@ class Endpoint:
             return Connections(
                 to_primary, confirmed_by=confirmed_by, on_unconfirmed=to_primary.doubt
             )
+        if address.confirmed_by is None:
+            return OneAddress(new_connection)
         return Connections(new_connection, confirmed_by=confirmed_by)
 
 

@@ -11,7 +11,7 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from ....errors import StoreError
 from ....phrases import REFUSED, UNFIT
 from ..base import ANNOUNCED_WITHIN
-from ..scripts import Arrange, Script
+from ..scripts import Arrange, Script, load_script
 from .cluster import cluster_refusal
 from .commands import Value
 from .connections import NotConfirmedError, NotConnectedError, ScriptCall, UnfitServerError
@@ -58,7 +58,8 @@ class ScriptClient:
     def _prepare(self, script: Script, *names: str) -> tuple[Script, int, Arrange, bool]:
         """The variant of a script to send, the order of its values, and whether to send WAIT."""
         sent = script.with_constant("IS_CONFIRMED", 1) if self.endpoint.confirmed_by else script
-        return sent, *script.argument_order(*names), sent != script
+        is_grant = script == load_script("acquire")  # all that one address confirms by default
+        return sent, *script.argument_order(*names), is_grant or sent != script
 
     def run(self, script: Script, key: str, /, **named: Value) -> Any:
         """Run a script for the lock ``key``, and return its answer."""
@@ -147,6 +148,8 @@ class ScriptClient:
             reason = f"{REFUSED} {reason}" if is_refused else f"did not answer: {reason}"
         failure = StoreError(f"The lock store {self.endpoint} {reason}", is_unsent, is_refused)
         failure._is_unanswered = is_unanswered
+        if isinstance(error, NotConfirmedError):
+            failure._retry_in = error.retry_in
         return failure
 
 

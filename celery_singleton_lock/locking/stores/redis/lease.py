@@ -28,8 +28,9 @@ from ..client.commands import Value
 from ..client.script_client import is_wrong_type
 from ..scripts import load_script
 from ..terms import terms_in
+from .buckets import RedisBuckets
 from .replies import parse_acquisition, parse_refusal, parse_reservation
-from .server import RedisServer, to_ms, to_ms_or_0
+from .server import to_ms, to_ms_or_0
 
 ACQUIRE = load_script("acquire")
 CANCEL = load_script("cancel")
@@ -47,7 +48,7 @@ RESTORE = load_script("restore")
 RENEWED_AT_ONCE = 200
 
 
-class RedisLease(RedisServer):
+class RedisLease(RedisBuckets):
     """The methods for runs that hold a lock, or are to hold it."""
 
     def acquire(self, request: LockRequest) -> Acquisition:
@@ -58,13 +59,17 @@ class RedisLease(RedisServer):
         lock that is kept after its release is free only for the task id that it is kept for. A run
         that is refused waits in line if it asks for a place.
         """
-        call = self._client.script_call(ACQUIRE, request.key, _acquire_values(request))
+        version = self._version_to_send(request.key) if request.waits_for_restores else ""
+        call = self._client.script_call(ACQUIRE, request.key, _acquire_values(request, version))
         if request.place and request.place.is_on_deck:
             # The run is next in line. Pipeline a BLPOP before the script: the holder's release ends
             # that, and Redis then runs the script without a further round trip.
             wait = "BLPOP", wake_key(request.key, request.owner_token), str(ON_DECK_FOR)
             call = call._replace(preceded_by=(wait,))
         answer, _ = self._client.ask(self._connections.run, call)
+        if answer is None:  # the bucket is not the one that this process knows
+            self._open_server(request.key)
+            return self.acquire(request)
         return parse_acquisition(answer, request)
 
     def renew_many(self, claims: Sequence[Claim]) -> list[bool]:
@@ -294,7 +299,7 @@ class RedisLease(RedisServer):
         server_now = self.server_of(key)
         has_moved = server and server_now and server != server_now
         try:
-            return self._client.run(  # type: ignore[no-any-return]
+            epoch_now: str | None = self._client.run(
                 RESTORE,
                 key,
                 own_token=owner_token,
@@ -312,12 +317,15 @@ class RedisLease(RedisServer):
             if is_wrong_type(error.__cause__):
                 return None
             raise
+        if epoch_now:
+            self._note_epoch(key, epoch_now)
+        return epoch_now
 
 
-def _acquire_values(request: LockRequest) -> dict[str, Value]:
+def _acquire_values(request: LockRequest, known_version: str) -> dict[str, Value]:
     """The values of acquire.lua for a request, by name."""
     key, owner_token, ttl, claimant, place, reserved, generation, mark, message, period, window = (
-        request
+        request[:-1]
     )
     task_id, worker, pid, call = claimant
     values: dict[str, Value] = {
@@ -327,6 +335,7 @@ def _acquire_values(request: LockRequest) -> dict[str, Value]:
         "own_worker": worker,
         "own_pid": f"{pid:d}",
         "own_call": call,
+        "known_version": known_version,
     }
     if mark:
         values["mark"] = mark.key
