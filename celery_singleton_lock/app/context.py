@@ -10,26 +10,20 @@ from __future__ import annotations
 import asyncio
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
-from celery import Task, current_task
+from celery import Task, current_task, states
 
-from ..escaping import get_logger
 from ..locking.lease import Lease, NullLease, UncertainLease
-from ..state import StateKey
-
-logger = get_logger(__name__)
+from .last_hook import receive_last
 
 NO_LEASE = NullLease()
 #: The attribute of Celery's request that has our run. Its ``lease`` is what ``self.lease`` is.
 RUN = "singleton_run"
-
-#: Of a task.
-_HAS_WARNED_OF_MAP = StateKey(bool)
 
 
 class _WrapsBody(Protocol):
@@ -42,11 +36,14 @@ class _RunInContext(Protocol):
     """What this module needs of a ``Run`` from ``body/run``, which explains these attributes."""
 
     task: Any
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
     lease: Lease
     shared_result: tuple[Any, ...]
     is_started: bool
     start_error: Exception | None
     is_in_body: bool
+    was_in_body: bool
     window: Any
 
     @property
@@ -58,12 +55,12 @@ _Run = TypeVar("_Run", bound=_RunInContext)
 
 @dataclass(slots=True)
 class _Frame:
-    """A run around the code that asks; or a direct call of a task, which has no lease."""
+    """A run around the code that asks; or a direct call of a task, which has no run."""
 
     task: Any
-    lease: Lease | None = None
+    lease: Lease
     #: A weak reference, because nothing else reveals that a run is gone.
-    run: Callable[[], _RunInContext | None] = lambda: None
+    run: Callable[[], _RunInContext | None] | None = None
 
 
 _frames: ContextVar[tuple[_Frame, ...]] = ContextVar("frames", default=())
@@ -84,22 +81,25 @@ def leave(run: _RunInContext) -> None:
     """
     run.task._singleton_runs.discard(weakref.ref(run))
     frames = _frames.get()
-    if len(frames) == 1 and frames[0].run() is run:
+    if len(frames) == 1 and frames[0].run and frames[0].run() is run:
         _frames.set(())
         return
     # Also drop runs whose weak reference is dead: a signal can keep a run from leaving.
     gone = None, run
-    remaining = [frame for frame in frames if frame.lease is None or frame.run() not in gone]
+    remaining = [frame for frame in frames if frame.run is None or frame.run() not in gone]
     _frames.set(tuple(remaining))
 
 
 @contextmanager
-def calling_directly(task: Any) -> Iterator[None]:
-    """In this block a task is called as a function: its ``self.lease`` is the null lease."""
-    token = _frames.set((*_frames.get(), _Frame(task)))  # a frame without a lease
+def calling_directly(task: Any, lease: Lease = NO_LEASE) -> Iterator[None]:
+    """In this block a task is called as a function, and ``lease`` is its ``self.lease``."""
+    token = _frames.set((*_frames.get(), _Frame(task, lease)))
     try:
+        if lease is not NO_LEASE:
+            task._singleton_runs.add(lease)
         yield
     finally:
+        task._singleton_runs.discard(lease)
         _frames.reset(token)
 
 
@@ -138,17 +138,17 @@ def current_lease(task: Any) -> Lease:
     find it in the context variable, if they have inherited the body's context.
 
     Returns:
-        The null lease outside any run of the task in this process, and in a direct call. An
+        The null lease outside any run or direct call of the task in this process. An
         :class:`UncertainLease` in a thread that may or may not belong to a run.
     """
     frame = next((entered for entered in reversed(_frames.get()) if entered.task is task), None)
-    if frame is not None and frame.lease is None:
-        return NO_LEASE
+    if frame is not None and frame.run is None:
+        return frame.lease
     stack = task.request_stack.stack
     if stack:
         return _top_run_lease(stack, frame) or NO_LEASE
     if frame is not None:
-        return frame.lease or NO_LEASE
+        return frame.lease
     if current_task and not current_task.request.called_directly:
         return NO_LEASE  # another task's run, which a worker has given to this thread
     # celery-aio-pool runs a body apart from its hooks. They share the default request, which Celery
@@ -163,7 +163,7 @@ def _top_run_lease(stack: list[Any], frame: _Frame | None) -> Lease | None:
     ``frame`` is the task's innermost entry in the current context, if it has one.
     """
     top = stack[-1]
-    if len(stack) > 1 and top.called_directly and frame:
+    if len(stack) > 1 and top.called_directly and frame and frame.run:
         # The user's __call__ may have called Celery's, which hides the run's request behind a new
         # one (of 5.4; that of 5.7 is a copy).
         below = vars(stack[-2]).get(RUN)
@@ -203,7 +203,10 @@ def owner_here() -> ExecutionId:
 
 
 def wrap_task_call(
-    task_class: Any, run_of: Callable[[Any, Any], _Run], note_return: Callable[[_Run, Any], None]
+    task_class: Any,
+    run_of: Callable[[Any, Any], _Run],
+    note_return: Callable[[_Run, Any], None],
+    call_directly: Callable[..., Any],
 ) -> None:
     """Give the class a ``__call__`` that distinguishes a run's body from a direct call.
 
@@ -214,6 +217,7 @@ def wrap_task_call(
         task_class: A class of ours that was bound to its app.
         run_of: Returns the run of a task and its current request.
         note_return: Gets a run that has a duplicate window, and what its body has returned.
+        call_directly: Makes a direct call, given the task, its own ``__call__`` and the arguments.
     """
     own = vars(task_class).get("__call__")
     if hasattr(own, "singleton_own"):
@@ -221,17 +225,13 @@ def wrap_task_call(
     user_call = _next_call(task_class)
 
     def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:  # noqa: N807
-        request = self.request_stack.top
+        request = self.request_stack.top or request_without_stack(self)
         next_call = user_call or Task.__call__  # not earlier, because Celery patches its own
         if type(self) is not task_class:  # a subclass's wrapper has handled this call already
             return next_call(self, *args, **kwargs)
         run = None if request is None or request.called_directly else run_of(self, request)
-        if run is None or run.is_in_body:
-            if self.lock_rate is not None:
-                _warn_if_mapped(self)
-            # A call in a hook, before or after the body, is a part of the run.
-            with calling_directly(self):
-                return next_call(self, *args, **kwargs)
+        if run is None or run.is_in_body or _is_other_call(run, args, kwargs):
+            return call_directly(self, next_call, args, kwargs)
         if run.start_error:  # a before_start of the user's has caught it
             raise run.start_error
         if not run.is_started:
@@ -239,6 +239,7 @@ def wrap_task_call(
         if run.shared_result:  # it has joined another run, whose value replaces that of the body
             return run.shared_result[0]
         run.is_in_body = True
+        run.was_in_body = True
         try:
             with run.work.around_body(run.lease) if run.work else nullcontext():
                 if user_call:
@@ -250,12 +251,29 @@ def wrap_task_call(
                     value = self.run(*args, **kwargs)
         finally:
             run.is_in_body = False
+            receive_last()  # only now, because the body may have imported a receiver
         if run.window:
             note_return(run, value)
         return value
 
     __call__.singleton_own = own  # type: ignore[attr-defined]
     task_class.__call__ = __call__
+
+
+def request_without_stack(task: Any) -> Any:
+    """Celery's default request, if a run is in progress there, as on celery-aio-pool."""
+    run = None if task.request_stack.stack else vars(task.request).get(RUN)
+    is_in_progress = run and run.is_started and run.state == states.STARTED
+    return task.request if is_in_progress else None
+
+
+def _is_other_call(run: _RunInContext, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Whether a hook calls its task after the body, with other arguments than those of the run."""
+    if not run.was_in_body:
+        return False
+    given = *args, *kwargs.values()
+    own = *run.args, *run.kwargs.values()
+    return list(map(id, given)) != list(map(id, own))
 
 
 def _next_call(task_class: Any) -> Callable[..., Any] | None:
@@ -266,15 +284,3 @@ def _next_call(task_class: Any) -> Callable[..., Any] | None:
         if owner is Task or call is not None:
             return None if owner is Task else call
     return None
-
-
-def _warn_if_mapped(task: Any) -> None:
-    """Warn once if Celery calls a task with a rate directly, which its user may not expect."""
-    is_mapped = getattr(task.app.current_task, "name", "") in ("celery.map", "celery.starmap")
-    if is_mapped and not _HAS_WARNED_OF_MAP.get(task):
-        _HAS_WARNED_OF_MAP.set(task, True)
-        logger.warning(
-            "Task %s ignores its lock_rate in chunks, map and starmap, because they call the "
-            "task's function directly. Use a group instead",
-            task.name,
-        )

@@ -47,7 +47,7 @@ from ..options.policies import (
 from .autoretry import raise_or_retry
 from .conflict_log import log_conflict
 from .duplicates import Cover, find_cover, is_holder_revoked
-from .finishing import is_about_to_release, may_release_soon, note_timeout
+from .finishing import is_about_to_release, is_only_in_hooks, may_release_soon, note_timeout
 from .requeue import requeue
 from .run import Run
 from .store_access import acquire, call_store, is_kept_for_min_hold, is_with_itself
@@ -111,6 +111,10 @@ class ConflictHandler:
         self._policy = run.options.policy
         #: Which call does the run's work; ``None`` until a policy would drop the run.
         self._cover: Cover | None = None
+        #: With a limit: the holder that was last found to be about to release its seat.
+        self._finishing: Holder | None = None
+        #: Whether a holder has stored its outcome, and only its slow hooks keep the lock.
+        self._is_holder_done = False
 
     def resolve(self, answer: Acquisition) -> None:
         """Return once the run has its lock. Otherwise raise, so that its body is not called.
@@ -126,7 +130,8 @@ class ConflictHandler:
         answer = self._free_if_kept_for_revoked(answer)
         answer = self._wait_for_finished_holder(answer)
         if run.options.policy.drops_duplicates and not answer.is_acquired:
-            self._cover = find_cover(run, answer)  # before the run counts as one that has waited
+            # Now, before the run counts as one that has waited.
+            self._cover = find_cover(run, answer, self._is_holder_done)
         while not answer.is_acquired:  # more than once if the run cannot be requeued
             answer = self._apply_policy(answer)
 
@@ -187,7 +192,7 @@ class ConflictHandler:
         if not policy.drops_duplicates:
             return
         if self._cover is None:  # a callable has chosen the policy
-            self._cover = find_cover(run, answer)
+            self._cover = find_cover(run, answer, self._is_holder_done)
         if self._cover.waiting_call:
             self._policy = policy
             self.end_as_duplicate_of(self._cover.waiting_call)
@@ -234,6 +239,7 @@ class ConflictHandler:
                 break
         if not answer.is_acquired and time.monotonic() >= give_up_at:
             note_timeout(self._run, answer.holder)
+            self._is_holder_done = is_only_in_hooks(self._run, self._finishing or answer.holder)
         return answer
 
     def _requeue_while_previous_attempt_runs(self) -> None:
@@ -271,7 +277,9 @@ class ConflictHandler:
         (seats,) = call_store(run, partial(run.locks.store.seats, [run.key]))
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
         checked = held[-MAX_HOLDERS_CHECKED:]
-        if any(may_release_soon(run, holder, answer.is_stored) for holder in checked):
+        finishing = (each for each in checked if may_release_soon(run, each, answer.is_stored))
+        self._finishing = next(finishing, None)
+        if self._finishing:
             return answer, True
         # A holder may have left in the meantime. Then its seat is free, or was handed to us.
         seats_of_others = [seat for seat in seats if seat.holder.task_id != run.id]
@@ -402,7 +410,9 @@ class ConflictHandler:
             fail_downstream(run.task, error)
             raise
         policy = options.policy_named(name)
-        return POLICIES["wait"] if policy.shares_result and run.lacks_headers else policy
+        is_result_stale = self._is_holder_done and not run.waiting.joined
+        may_join = not (run.lacks_headers or is_result_stale)
+        return POLICIES["wait"] if policy.shares_result and not may_join else policy
 
     def _decide(self, conflict: Conflict) -> Outcome:
         """The decision of the policy. A stopping worker requeues instead of waiting."""

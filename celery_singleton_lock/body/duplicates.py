@@ -2,8 +2,8 @@
 
 If the user has chosen "skip" or "fail", any holder covers a run. By default, only an equal call of
 the same task does, if it has the same follow-up and is the newest call of the lock. In neither case
-does a holder that is dead or revoked, or a pause. Nor does one that has overtaken a reserved call,
-whose callers have been told that it will run.
+does a holder that is dead, is revoked or has stored its outcome, or a pause. Nor does one that has
+overtaken a reserved call, whose callers have been told that it will run.
 
 A run that is not covered waits. It reserves a key first, as ``delay()`` does, so that it covers the
 equal calls after it. Otherwise a periodic task that was held up for ten ticks would run ten times
@@ -55,13 +55,14 @@ class Cover(NamedTuple):
     waiting_call: Holder | None = None
 
 
-def find_cover(run: Run, answer: Acquisition) -> Cover:
+def find_cover(run: Run, answer: Acquisition, is_holder_done: bool) -> Cover:
     """The call that does the work of a run which has found its lock held or paused."""
     if answer.is_paused:  # even a run that cannot be dropped covers the calls that come after it
         return Cover(waiting_call=_equal_waiting_call(run, answer.holder.ttl_left or 0.0))
     if run.must_not_be_skipped or is_with_itself(run, answer):
         return Cover()
-    if _would_holder_cover(run, answer) and not _is_holder_gone(run, answer):
+    may_cover = not is_holder_done and _would_holder_cover(run, answer)
+    if may_cover and not _is_holder_gone(run, answer):
         return Cover(is_holder=True)
     if not run.delivery.is_alone:
         return Cover()  # a broadcast runs once on each worker

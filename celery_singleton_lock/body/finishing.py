@@ -6,9 +6,10 @@ lock. A run that comes in between waits for the release, instead of being skippe
 
 from __future__ import annotations
 
+import time
 from typing import NamedTuple
 
-from ..callers.result_backend import is_finished
+from ..callers.result_backend import has_body_ended, is_finished
 from ..errors import Holder
 from ..locking.stores.base import Acquisition
 from ..state import StateKey
@@ -60,6 +61,14 @@ def may_release_soon(run: Run, holder: Holder, is_stored: bool) -> bool:
     if not is_stored and run.is_result_ignored:
         return False
     return run.options.on_conflict != "wait" and is_finished(run.task, holder.task_id)
+
+
+def is_only_in_hooks(run: Run, holder: Holder) -> bool:
+    """Whether a holder has stored its outcome, and nothing but its hooks keeps it from leaving."""
+    held_for = time.time() + run.locks.clock_ahead - holder.since
+    if run.options.is_workflow or held_for < run.options.lock_min_hold_from_start:
+        return False
+    return bool(holder.task_id) and has_body_ended(run.task, holder.task_id)
 
 
 def note_timeout(run: Run, holder: Holder) -> None:

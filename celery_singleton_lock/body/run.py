@@ -117,7 +117,9 @@ class Run:
         start_error: What has kept it from starting, until it ends.
         work: The coroutines and threads that its body has started, if the body can be interrupted.
         is_in_body: Whether its body is running now.
+        was_in_body: Whether it has been.
         has_returned: With a window: whether its body has returned, which is its success.
+        is_reported: Whether Celery has got as far as ``after_return``.
         unsent_steps: The links and the steps of its chain that could not be sent after that.
         unsent_error: Why they could not.
         is_replaced: Whether its body has called ``replace()``, which has published the replacement.
@@ -141,7 +143,9 @@ class Run:
     started_at = 0.0
     shared_result: tuple[Any, ...] = ()
     is_in_body = False
+    was_in_body = False
     has_returned = False
+    is_reported = False
     unsent_steps: Sequence[Any] = ()
     unsent_error: Exception | None = None
     is_replaced = False
@@ -300,6 +304,8 @@ class Run:
         The signal's state is SUCCESS even if a cold shutdown or an error has cut that short. But
         Celery sends the signal from a ``finally``, so in that case a new exception is in progress.
         """
+        if self.is_reported:
+            return True
         error = sys.exc_info()[1]
         if self.has_returned and isinstance(error, Exception):
             return True  # those two steps raise no errors then, so it is that of a hook

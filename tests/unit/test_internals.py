@@ -120,7 +120,7 @@ def test_the_table_has_each_private_name_that_the_internals_module_uses():
     }
     private = {word for word in map(str, words) if word[:1] == "_" and word[-1] != "_"}
 
-    assert private - NAMES == {"_getframe"}  # Python's
+    assert private - NAMES == {"_getframe", "_celery_singleton_lock_pytest"}  # Python's, and ours
 
 
 @pytest.mark.parametrize(

@@ -88,14 +88,16 @@ def test_a_body_has_its_flask_context_and_its_lock_in_both_orders_of_the_bases(
         task.delay("anvil").get()
 
 
-def test_a_direct_call_has_its_flask_context_and_takes_no_lock(app):
+def test_a_direct_call_has_its_flask_context_and_its_lock(app):
     class FlaskSingletonTask(SingletonTask, FlaskTask):
         pass
 
     task = new_task(app, context_and_token, base=FlaskSingletonTask)
-    another_runs(task, "anvil")
 
-    assert task("anvil") == ("shop", 0)
+    context, token = task("anvil")
+
+    assert context == "shop"
+    assert token > 0
 
 
 def test_only_the_body_is_in_the_flask_context(app):
@@ -574,33 +576,14 @@ def test_apply_takes_the_lock(app):
         task.apply(("anvil",)).get()
 
 
-def test_a_direct_call_may_have_its_lock_taken_manually(app):
-    task = new_task(app, context_and_token, base=SingletonTask)
-
-    with task.lock("anvil") as lease:
-        assert task.holder("anvil").fencing_token == lease.fencing_token
-        assert task("anvil") == (None, 0)
-
-    assert task.holder("anvil") is None
-
-
-@pytest.mark.parametrize("how", ["call", "run"])
-def test_calling_a_task_or_its_run_method_directly_takes_no_lock(app, how):
-    task = new_task(app, context_and_token, base=SingletonTask)
-    another_runs(task, "anvil")
-
-    assert (task("anvil") if how == "call" else task.run("anvil")) == (None, 0)
-
-
 @pytest.mark.parametrize("flask_task", [FlaskTask, PoliteFlaskTask])
-def test_a_direct_call_in_the_body_of_the_same_task_has_no_lease(app, flask_task):
+def test_a_direct_call_in_the_body_of_the_same_task_has_its_own_lease(app, flask_task):
     def body(self, sku, is_nested=False):
         token = self.lease.fencing_token
         return [token] if is_nested else [token, *self("hammer", is_nested=True)]
 
     task = new_task(app, body, base=type("Both", (SingletonTask, flask_task), {}))
-    another_runs(task, "hammer", True)
 
     token, nested_token = task.delay("anvil").get()
 
-    assert token > nested_token == 0
+    assert 0 < token != nested_token > 0

@@ -14,6 +14,7 @@ from celery import states
 from kombu.exceptions import OperationalError
 
 from ...app.events import log_fields
+from ...app.last_hook import receive_last
 from ...app.locks import AppLocks
 from ...body.abort import Abort
 from ...body.requeue import requeue
@@ -58,6 +59,7 @@ def start_step(task: Any) -> None:
         return  # an eager run is a part of its caller
     set_current(())
     if step := _Step.of(task):
+        receive_last()
         step.start()
 
 

@@ -10,11 +10,13 @@ workflows of any shape. Beside the settings of worker_app, there are these:
 
 from __future__ import annotations
 
+import ctypes
 import os
 import time
 import weakref
 from contextlib import AbstractContextManager
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from celery import Celery, Task, signals
@@ -88,6 +90,18 @@ def _step(self: Any, label: str, gate: str = "", seconds: float = 0.0, **_: Any)
     return label
 
 
+def _block(self: Any, label: str, gate: str) -> bool:
+    """Waits for a file as a driver in C would: without the GIL, but without yielding.
+
+    Returns whether it still has its lock, and can enter it again, before any other greenlet runs.
+    """
+    with _recorded(self, label):
+        while not Path(gate).exists():
+            ctypes.CDLL(None).usleep(20_000)
+        with self.lock(label, gate) as nested:
+            return not nested.is_lost and nested.fencing_token == self.lease.fencing_token
+
+
 def _note_signal(signal: Any, event: Any, **_: Any) -> None:
     if event.task_name.startswith("flow."):
         label, now = f"{event.task_id}-{signal.name}", time.monotonic()
@@ -116,6 +130,8 @@ def add_tasks(app: Celery) -> Celery:
     locked(name="flow.locked", lock_name="worker_app.step")(_step)
     locked(name="flow.locked_late", lock_name="worker_app.step", acks_late=True)(_step)
     if not has_no_workflows:
+        locked(name="flow.block", lock_name="worker_app.step", lock_ttl=SHORT_TTL)(_block)
+        locked(name="flow.brief", lock_name="worker_app.step", lock_ttl=SHORT_TTL)(_step)
         locked(name="flow.bulk", lock_name="worker_app.step", lock_order="priority")(_step)
         locked(name="flow.three", lock_name="worker_app.total", lock_args=(), lock_limit=3)(_step)
         first_run(name="flow.only_first", on_conflict="wait", acks_late=True)(_first_run)

@@ -131,14 +131,12 @@ def follow(task, steps):
 
 
 def expected(steps):
-    """own, null or uncertain."""
+    """Own or uncertain."""
     lease = "own"
     for step in steps:
         if step == "thread":
             lease = "uncertain"
-        elif step == "direct call":
-            lease = "null"
-        elif step == "eager run":
+        elif step in ("direct call", "eager run"):
             lease = "own"
     return lease
 
@@ -173,11 +171,10 @@ def stepping_task(app, base):
     return task
 
 
-#: An eager run of the task in another thread or coroutine would conflict with the lock of the
-#: first.
+#: A call of the task in another thread or coroutine would conflict with the lock of the first.
 ways = st.tuples(
     st.lists(st.sampled_from(["direct call", "eager run", "eager run of another"]), max_size=3),
-    st.lists(st.sampled_from(["direct call", *ELSEWHERE]), max_size=3),
+    st.lists(st.sampled_from(list(ELSEWHERE)), max_size=3),
 ).map(lambda parts: [*parts[0], *parts[1]])
 
 
@@ -187,9 +184,7 @@ ways = st.tuples(
     max_examples=settings().max_examples // 2,
 )
 @given(steps=ways, base=st.sampled_from(list(BASES)))
-def test_self_lease_is_the_runs_lease_where_that_is_certain_and_never_in_a_direct_call(
-    app, deliver, steps, base
-):
+def test_self_lease_is_the_runs_lease_where_that_is_certain(app, deliver, steps, base):
     app.tasks.pop("shop.task", None)
     app.tasks.pop("shop.other", None)
 
@@ -201,7 +196,7 @@ def test_self_lease_is_the_runs_lease_where_that_is_certain_and_never_in_a_direc
     assert kind(lease, token) == expected(steps)
 
 
-def test_a_direct_call_has_no_lease_in_a_subclass_that_overrides_call(app, deliver):
+def test_a_direct_call_shares_the_lease_of_its_run_in_a_subclass_that_overrides_call(app, deliver):
     tokens = []
 
     class Parent(SingletonTask):
@@ -221,7 +216,7 @@ def test_a_direct_call_has_no_lease_in_a_subclass_that_overrides_call(app, deliv
     app.register_task(Parent())
     deliver(app.register_task(Child()))
 
-    assert tokens[0] > tokens[1] == 0
+    assert tokens[0] == tokens[1] > 0
 
 
 def test_outside_any_run_of_the_task_its_lease_is_the_null_lease(app):
@@ -229,8 +224,9 @@ def test_outside_any_run_of_the_task_its_lease_is_the_null_lease(app):
 
     assert task.lease is NO_LEASE
     assert in_thread(follow, task, []) is NO_LEASE
-    assert follow(task, ["direct call"]) is NO_LEASE
 
+    assert follow(task, ["direct call"]).fencing_token > 0
+    assert isinstance(follow(task, ["direct call", "thread"]), UncertainLease)
     task.apply(([],))
     assert in_thread(follow, task, []) is NO_LEASE
 
@@ -321,10 +317,8 @@ def test_hooks_see_the_lease_and_it_is_released_after_the_run(app, deliver, base
             self.lease.check()
 
         def after_return(self, *args):
-            self.lease.check()
             super().after_return(*args)
-            with pytest.raises(LeaseLostError, match="was released"):
-                self.lease.check()
+            self.lease.check()
             seen.append(self.lease)
 
     deliver(new_task(app, Hooks, body), [])
@@ -332,6 +326,8 @@ def test_hooks_see_the_lease_and_it_is_released_after_the_run(app, deliver, base
     assert len({lease.fencing_token for lease in seen}) == 1
     assert seen[0].fencing_token > 0
     assert len(seen) == 3
+    with pytest.raises(LeaseLostError, match="was released"):
+        seen[0].check()
 
 
 def test_the_lease_of_a_refused_run_fails_its_check(app):
@@ -368,9 +364,12 @@ def test_a_run_that_ends_without_cleanup_leaves_no_uncertain_lease(app, monkeypa
 
 def test_a_pool_may_run_the_body_and_its_hooks_in_different_threads(app):
     """celery-aio-pool does, and updates the request that threads without one see."""
+    by_sku = {"lock_args": "sku", "on_conflict": "skip", "lock_wait_timeout": 0.1}
 
-    @app.task(base=SingletonTask, bind=True, name="shop.sell", shared=False)
-    def sell(self, sku):
+    @app.task(base=SingletonTask, bind=True, name="shop.sell", shared=False, **by_sku)
+    def sell(self, sku, again=False):
+        if again:
+            self(sku)  # does not wait for its own run
         return self.lease
 
     tokens = []
@@ -379,7 +378,7 @@ def test_a_pool_may_run_the_body_and_its_hooks_in_different_threads(app):
         sell.request.update(vars(run))
 
         in_thread(sell.before_start, sku, (sku,), {})
-        lease = in_thread(sell.run, sku)
+        lease = in_thread(sell, sku, True)
         assert lease.check() is None
         assert sell.holder(sku).task_id == sku
         tokens.append(lease.fencing_token)

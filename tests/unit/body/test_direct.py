@@ -1,0 +1,353 @@
+"""A task that is called as a function takes its lock as a ``with`` block does."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from concurrent.futures import ThreadPoolExecutor
+from functools import wraps
+
+import pytest
+from celery import Celery, Task
+
+from celery_singleton_lock import ConfigurationError, LockHeldError, SingletonTask, StoreError
+from celery_singleton_lock.body import direct
+from celery_singleton_lock.testing import held, let_time_pass, settings, store_away
+from support.unit.another_run import another_ends_when_waited_for, another_runs
+
+
+@pytest.fixture
+def app(monkeypatch):
+    """Of a script, in which a call that would wait fails at once."""
+    monkeypatch.setattr(direct, "is_in_test_runner", lambda: False)
+    app = Celery(broker="memory://", backend="cache+memory://", set_as_current=False)
+    app.conf.update(singleton_store_url="memory://", singleton_longest_wait=0)
+    return app
+
+
+def token(self, account, note=None):
+    return self.lease.fencing_token
+
+
+async def token_later(self, account, note=None):
+    await asyncio.sleep(0)
+    self.lease.check()
+    return self.lease.fencing_token
+
+
+def fail(self, account=None):
+    raise ZeroDivisionError
+
+
+def new_task(app, body=token, **options):
+    usual = {"name": "sync", "base": SingletonTask, "bind": True, "shared": False, "lazy": False}
+    return app.task(**usual | options)(body)
+
+
+SKIP = {"on_conflict": "skip"}
+BY_ACCOUNT = {"lock_args": "account", **SKIP}
+RATED = {"lock_rate": "2/m", "lock_args": (), "lock_limit": math.inf}
+CALLS = {
+    "a function": lambda task: task(7),
+    "by keyword": lambda task: task(account="7"),
+    "a signature": lambda task: task.s(7)(),
+    "map": lambda task: task.map([7]).apply().get()[0],
+    "starmap": lambda task: task.starmap([(7,)]).apply().get()[0],
+    "chunks": lambda task: task.chunks([(7,)], 1).group().apply().get()[0][0],
+}
+
+
+@pytest.mark.parametrize("how", CALLS)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        *({"on_conflict": policy} for policy in ("skip", "fail", "join", "rerun", "interrupt")),
+        {"lock_debounce": 60},
+        {"lock_scope": "one_in_total", "lock_duplicate_window": 60, **SKIP},
+        {"lock_scope": "workflow", **SKIP},
+        {"lock_min_hold_from_start": 60, **SKIP},
+    ],
+    ids=str,
+)
+def test_it_waits_for_its_lock_and_is_never_skipped(app, how, options):
+    task = new_task(app, lock_args="account" if options else None, **options)
+    app.conf.singleton_longest_wait = None
+    another_ends_when_waited_for(app, another_runs(task, 7))
+
+    first, repeat = CALLS[how](task), CALLS[how](task)
+
+    assert 0 < first < repeat
+    assert task.holder(7) is None
+
+
+def test_it_raises_if_it_cannot_have_its_lock_and_run_takes_none(app):
+    task = new_task(app)
+
+    with held(task.lock(7)) as holder:
+        with pytest.raises(LockHeldError) as error:
+            task(7)
+        assert task.run(7) == 0
+    with store_away(app), pytest.raises(StoreError):
+        task(7)
+
+    assert error.value.holder.task_id == holder.task_id
+
+
+def test_an_error_of_the_task_releases_its_lock(app):
+    task = new_task(app, fail)
+
+    with pytest.raises(ZeroDivisionError):
+        task(7)
+
+    assert task.holder(7) is None
+
+
+def test_it_counts_towards_a_limit(app):
+    task = new_task(app, lock_limit=2)
+
+    with held(task.lock(7), seats=1):
+        assert task(7)
+    with held(task.lock(7), seats=2), pytest.raises(LockHeldError):
+        task(7)
+
+
+def test_it_counts_towards_a_rate(app):
+    task = new_task(app, **RATED)
+    task.starmap([(1,), (2,)]).apply().get()
+
+    with pytest.raises(LockHeldError, match="rate"):
+        task(3)
+
+    let_time_pass(app, 60)
+    assert task(3)
+
+
+@pytest.mark.parametrize(
+    ("how", "own_timeout", "timeout"),
+    [("a function", None, 60), ("chunks", None, direct.LONGEST), ("chunks", 5, 5)],
+)
+def test_only_chunks_have_no_timeout_by_default(app, monkeypatch, how, own_timeout, timeout):
+    task = new_task(app, lock_wait_timeout=own_timeout)
+    asked = []
+    acquire = direct.Lock._acquire
+    monkeypatch.setattr(
+        direct.Lock, "_acquire", lambda lock, seconds: asked.append(seconds) or acquire(lock, 0)
+    )
+
+    CALLS[how](task)
+
+    assert asked == [timeout]
+
+
+# --- it does not wait for itself ---
+
+
+def count_down(self, account, times=3):
+    return [self.lease.fencing_token, *(self(account, times - 1) if times else [])]
+
+
+@pytest.mark.parametrize("how", ["a function", "apply", "with"])
+def test_recursion_has_one_lease(app, how):
+    task = new_task(app, count_down, **BY_ACCOUNT)
+
+    if how == "with":
+        with task.lock(7):
+            tokens = task(7)
+            assert task.holder(7)
+    else:
+        tokens = task(7) if how == "a function" else task.apply((7,)).get()
+
+    assert tokens == [tokens[0]] * 4
+    assert tokens[0] > 0
+    assert task.holder(7) is None
+
+
+def test_another_thread_of_the_holder_is_kept_out(app):
+    task = new_task(app)
+
+    with task.lock(7), ThreadPoolExecutor(1) as pool, pytest.raises(LockHeldError):
+        pool.submit(task, 7).result()
+
+
+def test_a_hook_that_calls_its_task_with_other_arguments_needs_their_lock(app):
+    def on_success(self, *_):
+        found.append(self(7))
+        with pytest.raises(LockHeldError):
+            self(8)
+
+    found = []
+    task = new_task(app, on_success=on_success)
+
+    with held(task.lock(8)):
+        assert found == [task.apply((7,)).get()]
+
+
+# --- coroutines ---
+
+
+def passing_on(function):
+    return wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))
+
+
+class PassesOn(SingletonTask):
+    def __call__(self, *args, **kwargs):
+        return self.run(*args, **kwargs)
+
+
+class Awaits(SingletonTask):
+    async def __call__(self, *args, **kwargs):
+        return await self.run(*args, **kwargs)
+
+
+class RunsALoop(SingletonTask):
+    def __call__(self, *args, **kwargs):
+        return asyncio.run(self.run(*args, **kwargs))
+
+
+ASYNC = {
+    "plain": lambda app, body, **more: new_task(app, body, **more),
+    "with autoretry": lambda app, body, **more: new_task(
+        app, body, autoretry_for=(OSError,), **more
+    ),
+    "decorated": lambda app, body, **more: new_task(app, passing_on(body), **more),
+    "own __call__": lambda app, body, **more: new_task(app, body, base=PassesOn, **more),
+    "async __call__": lambda app, body, **more: new_task(app, body, base=Awaits, **more),
+}
+
+
+@pytest.mark.parametrize("kind", ASYNC)
+def test_a_coroutine_has_the_lock_while_it_runs(app, kind):
+    task = ASYNC[kind](app, token_later)
+
+    assert asyncio.run(task(7)) > 0
+    assert task.holder(7) is None
+
+
+@pytest.mark.parametrize("kind", ASYNC)
+def test_coroutines_take_turns_without_blocking_their_loop(app, kind):
+    async def body(self, account):
+        order.append("in")
+        await asyncio.sleep(0)
+        order.append("out")
+
+    async def request():
+        await task(7)
+
+    async def main():
+        await asyncio.gather(request(), request(), task(7))
+
+    order = []
+    task = ASYNC[kind](app, body)
+    app.conf.singleton_longest_wait = None
+
+    asyncio.run(main())
+
+    assert order == ["in", "out"] * 3
+
+
+def test_a_call_that_runs_its_own_loop_returns_the_value(app):
+    assert new_task(app, token_later, base=RunsALoop)(7) > 0
+
+
+def test_a_coroutine_does_not_wait_for_the_code_that_has_called_it(app):
+    async def crawl(self, account, depth=2):
+        deeper = await asyncio.gather(*(self(account, depth - 1) for _ in range(depth)))
+        return {self.lease.fencing_token}.union(*deeper)
+
+    task = new_task(app, crawl, **BY_ACCOUNT)
+
+    with task.lock(7) as lease:
+        assert asyncio.run(task(7)) == {lease.fencing_token}
+        late = task(7)
+
+    assert min(asyncio.run(late)) > lease.fencing_token
+    assert task.holder(7) is None
+
+
+# --- headers ---
+
+
+def test_headers_come_from_the_calling_task(app):
+    def nightly(self):
+        return task(7)
+
+    task = new_task(app, lock_headers="tenant")
+    caller = new_task(app, nightly, name="nightly", base=Task)
+
+    with held(task.lock(7).with_headers({"tenant": "acme"})):
+        refused = caller.apply(headers={"tenant": "acme"})
+        chunk = task.map([7]).apply(headers={"tenant": "acme"})
+        other = caller.apply(headers={"tenant": "globex"})
+
+    assert type(refused.result) is type(chunk.result) is LockHeldError
+    assert other.get() > 0
+
+
+# --- where it takes no lock ---
+
+
+def test_a_call_without_a_lock_key_takes_no_lock(app):
+    task = new_task(app)
+
+    assert task(object()) == 0
+    assert new_task(app, name="export", lock_headers="tenant")(7) == 0
+    with pytest.raises(TypeError, match="account"):
+        task()
+
+
+def test_it_takes_no_lock_if_locks_are_turned_off(app):
+    task = new_task(app, lock_idempotency_key="account")
+
+    with settings(app, singleton_enabled=False):
+        assert task(7) == 0
+
+
+@pytest.mark.parametrize("errback", ["s", "si"])
+@pytest.mark.parametrize("options", [{}, {"lock_idempotency_key": "request"}], ids=str)
+def test_an_errback_takes_no_lock_but_what_it_calls_does(app, errback, options):
+    def report(request, error=None, traceback=None):
+        tokens.extend([alert.lease.fencing_token, task(7)])
+
+    tokens = []
+    task = new_task(app)
+    options = {"lock_args": (), "on_conflict": "wait", **options}
+    alert = new_task(app, report, name="alert", bind=False, **options)
+    failing = new_task(app, fail, name="failing", base=Task)
+
+    with held(alert.lock("any")):
+        failing.apply(link_error=alert.s() if errback == "s" else alert.si("a", "b"))
+
+    is_sent_as_task = errback == "si" and not tokens  # as Celery does from 5.7 on
+    assert is_sent_as_task or tokens[0] == 0 < tokens[1]
+
+
+# --- idempotency keys ---
+
+
+@pytest.mark.parametrize("how", CALLS)
+def test_a_task_with_an_idempotency_key_is_refused(app, how):
+    task = new_task(app, fail, lock_idempotency_key="account")
+
+    with pytest.raises(ConfigurationError, match=r"sync has a lock_idem.*apply\(\).*run\(\)"):
+        CALLS[how](task)
+
+
+def test_a_task_with_an_idempotency_key_may_call_itself(app):
+    task = new_task(app, count_down, lock_idempotency_key="account")
+
+    assert len(task.apply((7,)).get()) == 4
+
+
+# --- in users' tests ---
+
+
+@pytest.mark.parametrize("options", [{}, {"lock_idempotency_key": "account"}], ids=str)
+@pytest.mark.parametrize("how", CALLS)
+@pytest.mark.parametrize("url", ["redis://localhost:6379/0", None, "memory://"])
+def test_in_a_unit_test_it_uses_no_store_but_memory(app, monkeypatch, options, how, url):
+    monkeypatch.undo()  # and a unit test of ours fails if it connects
+    app.conf.singleton_store_url = url
+    task = new_task(app, **options)
+
+    assert bool(CALLS[how](task)) == (url == "memory://")
