@@ -2,7 +2,7 @@
 
 An execution is a thread, a greenlet, or a task of asyncio in one of them. It may inherit the
 context of its parent. Then ``self.lease`` is the lease of the parent's run. A lock of the parent is
-not its own all the same: both would run at the same time.
+not its own all the same, if both can run at the same time.
 """
 
 from __future__ import annotations
@@ -175,10 +175,17 @@ def _top_run_lease(stack: list[Any], frame: _Frame | None) -> Lease | None:
 
 
 class ExecutionId:
-    """Identifies a thread, greenlet or asyncio task. A reused thread id gets a new object."""
+    """Identifies a thread, greenlet or asyncio task. A reused thread id gets a new object.
 
-    def __init__(self, execution: object) -> None:
+    Attributes:
+        of_thread: For an asyncio task, the code that runs its loop. That stands still meanwhile.
+    """
+
+    def __init__(self, execution: object, inherited: ExecutionId | None) -> None:
         self.execution = execution
+        outer = inherited.of_thread if inherited and inherited.of_thread else inherited
+        is_same_thread = outer and outer.execution == threading.get_ident()
+        self.of_thread: ExecutionId | None = outer if is_same_thread else None
 
 
 _owner: ContextVar[ExecutionId | None] = ContextVar("owner", default=None)
@@ -197,7 +204,7 @@ def owner_here() -> ExecutionId:
     owner = _owner.get()
     execution = current_execution()
     if owner is None or owner.execution != execution:  # it may be inherited with the context
-        owner = ExecutionId(execution)
+        owner = ExecutionId(execution, owner)
         _owner.set(owner)
     return owner
 

@@ -32,6 +32,11 @@ def headers_of_lock(app: Any, lock_name: str) -> tuple[str, ...] | None:
     return next(iter(sharing.values())).lock_headers if sharing else None
 
 
+def is_lock_of_workflow(app: Any, lock_name: str) -> bool:
+    """Whether a task with this lock name holds its lock for a whole workflow."""
+    return any(options.is_workflow for options in _TASKS.get(app).get(lock_name, {}).values())
+
+
 def _check_agreement(first: LockOptions, second: LockOptions) -> None:
     both = (
         f"The tasks {first.task_name} and {second.task_name} share the lock_name "

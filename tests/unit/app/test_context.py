@@ -362,6 +362,7 @@ def test_a_run_that_ends_without_cleanup_leaves_no_uncertain_lease(app, monkeypa
     wait_until(lambda: task.holder([]) is None, "what they held is released")
 
 
+@pytest.mark.usefixtures("progress_bar")  # any receiver of task_postrun
 def test_a_pool_may_run_the_body_and_its_hooks_in_different_threads(app):
     """celery-aio-pool does, and updates the request that threads without one see."""
     by_sku = {"lock_args": "sku", "on_conflict": "skip", "lock_wait_timeout": 0.1}

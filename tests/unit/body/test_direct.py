@@ -5,12 +5,18 @@ from __future__ import annotations
 import asyncio
 import math
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from contextvars import copy_context
 from functools import wraps
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery, Task
+from celery.app.task import Context
+from celery.app.trace import build_tracer
 
 from celery_singleton_lock import ConfigurationError, LockHeldError, SingletonTask, StoreError
+from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body import direct
 from celery_singleton_lock.testing import held, let_time_pass, settings, store_away
 from support.unit.another_run import another_ends_when_waited_for, another_runs
@@ -123,21 +129,52 @@ def test_it_counts_towards_a_rate(app):
     assert task(3)
 
 
+def on_worker(app, signature):
+    """Run it as a worker does. Returns its value, or its error."""
+    message = {"id": "chunk", "delivery_info": {}}
+    tracer = build_tracer(signature.task, signature.type, app=app)
+    tracer("chunk", signature.args, signature.kwargs, message)
+    return app.AsyncResult("chunk").result
+
+
+def as_chunk(task):
+    return task.app.tasks["celery.starmap"].s(task.s(), [(7,)])
+
+
 @pytest.mark.parametrize(
-    ("how", "own_timeout", "timeout"),
-    [("a function", None, 60), ("chunks", None, direct.LONGEST), ("chunks", 5, 5)],
+    ("options", "shared_with", "timeout"),
+    [
+        ({}, "one_running", direct.LONGEST),
+        ({"lock_wait_timeout": 5}, "one_running", 5),
+        ({}, "workflow", 60),
+    ],
 )
-def test_only_chunks_have_no_timeout_by_default(app, monkeypatch, how, own_timeout, timeout):
-    task = new_task(app, lock_wait_timeout=own_timeout)
+def test_chunks_have_no_timeout_by_default(app, monkeypatch, options, shared_with, timeout):
+    task = new_task(app, **options)
+    new_task(app, name="other", lock_name="sync", lock_scope=shared_with, **BY_ACCOUNT)
     asked = []
     acquire = direct.Lock._acquire
     monkeypatch.setattr(
         direct.Lock, "_acquire", lambda lock, seconds: asked.append(seconds) or acquire(lock, 0)
     )
 
-    CALLS[how](task)
+    on_worker(app, as_chunk(task))
+    task(7)
 
-    assert asked == [timeout]
+    assert asked == [timeout, options.get("lock_wait_timeout", 60)]
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_chunk_waits_out_an_outage_unless_its_worker_stops(app, monkeypatch, is_stopping):
+    task = new_task(app)
+    AppLocks.of(app).shared.status.is_stopping = is_stopping
+
+    with ExitStack() as outage:
+        outage.enter_context(store_away(app))
+        monkeypatch.setattr(direct, "time", SimpleNamespace(sleep=lambda _: outage.close()))
+        outcome = on_worker(app, as_chunk(task))
+
+    assert type(outcome) is (StoreError if is_stopping else list)
 
 
 # --- it does not wait for itself ---
@@ -250,19 +287,51 @@ def test_a_call_that_runs_its_own_loop_returns_the_value(app):
     assert new_task(app, token_later, base=RunsALoop)(7) > 0
 
 
-def test_a_coroutine_does_not_wait_for_the_code_that_has_called_it(app):
+def test_a_wrapper_that_finishes_the_coroutine_elsewhere_returns_its_value_in_a_loop(app):
+    @wraps(token_later)
+    def in_other_loop(*args):
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(copy_context().run, asyncio.run, token_later(*args)).result()
+
+    async def view():
+        return task(7)
+
+    task = new_task(app, in_other_loop)
+
+    assert asyncio.run(view()) > 0
+
+
+@pytest.mark.parametrize("kind", ["plain", "with autoretry", "async __call__"])
+def test_a_coroutine_counts_once_towards_a_rate(app, kind):
+    task = ASYNC[kind](app, token_later, **RATED)
+
+    assert asyncio.run(task(1)) < asyncio.run(task(2))
+
+
+def test_no_call_in_a_loop_waits_for_the_code_that_runs_that_loop(app):
     async def crawl(self, account, depth=2):
         deeper = await asyncio.gather(*(self(account, depth - 1) for _ in range(depth)))
-        return {self.lease.fencing_token}.union(*deeper)
+        return {self.lease.fencing_token, helper(account)}.union(*deeper)
 
     task = new_task(app, crawl, **BY_ACCOUNT)
+    helper = new_task(app, name="helper", lock_name="sync", **BY_ACCOUNT)
 
     with task.lock(7) as lease:
         assert asyncio.run(task(7)) == {lease.fencing_token}
-        late = task(7)
 
-    assert min(asyncio.run(late)) > lease.fencing_token
     assert task.holder(7) is None
+
+
+def test_a_coroutine_that_could_outlive_the_holder_does_not_share_its_lock(app):
+    async def main():
+        async with task.lock(7) as lease:
+            assert await task(7) == lease.fencing_token
+            with pytest.raises(LockHeldError):
+                await asyncio.create_task(task(7))
+
+    task = new_task(app, token_later)
+
+    asyncio.run(main())
 
 
 # --- headers ---
@@ -282,6 +351,13 @@ def test_headers_come_from_the_calling_task(app):
 
     assert type(refused.result) is type(chunk.result) is LockHeldError
     assert other.get() > 0
+
+
+@pytest.mark.by_version
+def test_a_task_that_has_called_itself_still_passes_its_headers_on(app):
+    task = new_task(app, count_down, lock_headers="tenant")
+
+    assert all(task.apply((7,), headers={"tenant": "acme"}).get())
 
 
 # --- where it takes no lock ---
@@ -320,6 +396,20 @@ def test_an_errback_takes_no_lock_but_what_it_calls_does(app, errback, options):
 
     is_sent_as_task = errback == "si" and not tokens  # as Celery does from 5.7 on
     assert is_sent_as_task or tokens[0] == 0 < tokens[1]
+
+
+def test_nothing_that_an_errback_calls_in_the_main_process_takes_a_lock(app):
+    def clean_up(request, error, traceback):
+        tokens.append(task(7))
+
+    tokens = []
+    task = new_task(app)
+    errback = new_task(app, clean_up, name="clean_up", bind=False, base=Task)
+
+    with held(task.lock(7)):
+        app.backend.mark_as_failure("killed", OSError(), request=Context(errbacks=[errback.s()]))
+
+    assert tokens == [0]
 
 
 # --- idempotency keys ---

@@ -12,6 +12,7 @@ from celery.app.task import Context
 from celery.exceptions import Retry
 
 from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.messages.headers import PINNED_KEY
 from support.unit.messages import Hands
 
@@ -54,7 +55,7 @@ def run(hands, message, call=lambda task, *args, **kwargs: task.run(*args, **kwa
         with pytest.raises(Retry):
             call(task, *args, **kwargs)
     finally:
-        task.after_return("RETRY", None, request.id, args, kwargs, None)
+        Run.of(task).end("RETRY", None)
         task.request_stack.pop()
     message.ack()
     return request.delivery.key
