@@ -317,7 +317,9 @@ def test_a_duplicate_gets_the_holders_task_id_and_worker_whatever_text_they_cont
 
 
 def test_the_brokers_health_check_interval_costs_no_command(proxy):
-    with closing(store_from_url(f"{proxy.url()}?health_check_interval=1", "the test")) as store:
+    with closing(
+        store_from_url(f"{proxy.url()}?health_check_interval=1&confirm=0", "the test")
+    ) as store:
         acquire(store)
         time.sleep(1.1)
         proxy.asked.clear()

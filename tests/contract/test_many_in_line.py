@@ -29,7 +29,7 @@ def commands(words):
 
 # Of one hand-off. To be refused, and to get a number, a place, and the count of those let in:
 JOIN = commands(
-    "evalsha exists hmget exists zscore zscore pttl time get set zadd pexpire zrange exists"
+    "evalsha hmget exists hmget exists zscore zscore pttl time get set zadd pexpire zrange exists"
 )
 SLEEP = commands("blpop")
 # The lock is its by then, unless a pause has begun; it has its fencing token:
@@ -47,8 +47,8 @@ RELEASE_FOR_GOOD = commands("evalsha hmget hmget zrange zrange del")
 NOTE = commands("hset")
 # Of one that still waits after two thirds of a second: it stands in line anew, where it stood.
 SHOW = commands(
-    "evalsha exists hmget exists zscore get get pttl time get zrem zrem del set zadd pexpire "
-    "zrange exists"
+    "evalsha hmget exists hmget exists zscore get get pttl time get zrem zrem del set zadd "
+    "pexpire zrange exists"
 )
 
 
@@ -116,10 +116,10 @@ def test_a_hand_off_costs_four_round_trips(observed):
     assert observed.round_trips == asked
 
 
-def test_a_hand_off_costs_forty_commands_inside_the_server(observed):
+def test_a_hand_off_costs_about_forty_commands_inside_the_server(observed):
     shows = sum(turn.waits - 1 for turn in observed.turns)
     hand_off = JOIN + SLEEP + TAKE + RELEASE + ROUSE
 
     expected = times(hand_off, PROCESSES) + NOTE + RELEASE_FOR_GOOD + times(SLEEP + SHOW, shows)
     assert observed.commands == expected - NONE_TO_ROUSE
-    assert hand_off.total() == 40
+    assert hand_off.total() == 41

@@ -275,6 +275,7 @@ ASKED = {
     redis_store.lease.ACQUIRE: lambda store: store.acquire(
         LockRequest(KEY, "a", 60.0, ME, PLACE, RESERVED, UPDATE, MARK, "m", 1.0, WINDOW)
     ),
+    redis_store.buckets.OPEN_BUCKET: lambda store: store.open_buckets([KEY]),
     redis_store.lease.RENEW: lambda store: store.renew(KEY, "a", 60.0),
     redis_store.lease.RENEW_SEAT: lambda store: store.renew(KEY, "2.a", 60.0),
     redis_store.admin.HOLDERS: lambda store: store.seats([KEY]),
@@ -392,7 +393,7 @@ def test_a_refusal_preserves_any_text_and_large_numbers(store, client):
 def test_every_script_documents_what_it_returns():
     commands = [*(files(stores.scripts) / "commands").iterdir()]
 
-    assert len(commands) == len(ASKED)
+    assert len(commands) == len(ASKED) + 1  # replica.lua, which no method of the store sends
     assert all("-- Returns " in path.read_text("utf-8") for path in commands)
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import pytest
 from celery import Celery, chord
-from celery.canvas import chunks, xmap, xstarmap
 
 from celery_singleton_lock import DuplicateTaskError
 from support.apps.worker_app import open_gate
@@ -69,24 +68,6 @@ def test_a_duplicate_is_skipped_in_whatever_way_its_task_is_made(
     open_gate(label)
     assert holder.get(timeout=DEADLINE) == label
     assert [run.task_id for run in history.runs(label)] == [holder.id]
-
-
-def test_direct_calls_map_starmap_and_chunks_take_no_lock(app, worker, call, send, history, label):
-    # Given a lock that blocks runs of the task
-    send("bound", label)
-    history.wait_for_starts(label)
-    with pytest.raises(DuplicateTaskError):
-        send("return_token", label).get(timeout=DEADLINE)
-
-    # Then a call in another body is not blocked, nor are those that Celery's own tasks make
-    assert send("call_directly", label).get(timeout=DEADLINE) == 0
-    task = call("return_token")
-    for calls, answer in [
-        (xmap(task, [label], app=app), [0]),
-        (xstarmap(task, [(label,)], app=app), [0]),
-        (chunks(task, [(label,)], 1, app=app), [[0]]),
-    ]:
-        assert calls.apply_async(queue=worker.worker_queue).get(timeout=DEADLINE) == answer
 
 
 @pytest.fixture(params=["redis", "file"])

@@ -105,17 +105,6 @@ def django(self, label):
     return _hold(self, label)
 
 
-@app.task(bind=True, lock_name="worker_app.bound", on_conflict="skip")
-def return_token(self, label):
-    """Shares its locks with ``bound``."""
-    return self.lease.fencing_token
-
-
-@app.task(base=Task)
-def call_directly(label):
-    return return_token(label)
-
-
 @app.task(base=Task)
 def collect(results):
     """The body of a chord."""

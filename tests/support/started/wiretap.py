@@ -28,7 +28,8 @@ class Wiretap(NamedTuple):
     """What was captured.
 
     Attributes:
-        commands: In order; complete when the ``with`` block has ended.
+        commands: In order; complete when the ``with`` block has ended. The look for a replica is
+            left out, because it is sent together with a script.
         client: A client of the same server whose own commands are left out.
     """
 
@@ -63,7 +64,7 @@ def wiretap(server: Any) -> Iterator[Wiretap]:
         finally:
             client.echo(last_word)
             while (command := _next(monitor)).words[-1] != last_word:
-                if command.port not in (own_port, 0):
+                if command.port not in (own_port, 0) and command.words != ["INFO", "replication"]:
                     tap.commands.append(command)
 
 

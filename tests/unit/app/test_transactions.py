@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import math
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -31,9 +30,7 @@ def databases(monkeypatch, tmp_path):
     for name, value in vars(ConnectionHandler(own)).items():
         monkeypatch.setattr(connections, name, value)
     monkeypatch.setitem(vars(connections), "settings", ConnectionHandler(own).settings)
-    gc.disable()  # the release must not depend on a collection
     yield
-    gc.enable()
     connections.close_all()
 
 
@@ -170,17 +167,25 @@ def test_release_is_immediate(app):
         assert stock.holder() is None
 
 
-def test_it_does_not_wait_for_an_end_that_django_would_not_report(app):
+def test_a_transaction_whose_connection_is_closed_keeps_no_lock(app):
     task = new_task(app)
 
     with transaction.atomic():
         connections["default"].close()
         in_block(task)
         assert task.holder("anvil") is None
-    transaction.set_autocommit(False, "other")
-    with transaction.atomic("other"):
+
+
+def test_without_autocommit_it_is_held_until_the_program_commits(app):
+    task = new_task(app)
+    transaction.set_autocommit(False)
+
+    with transaction.atomic():
         in_block(task)
-        assert task.holder("anvil") is None
+    assert task.holder("anvil")
+
+    transaction.commit()
+    assert task.holder("anvil") is None
 
 
 def test_the_transaction_of_a_test_case_keeps_no_lock(app):

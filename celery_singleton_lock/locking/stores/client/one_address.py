@@ -96,13 +96,13 @@ class OneAddress(Connections):
             return None, LOOK_EVERY
         prefix, _, _ = str(call.values[0]).partition("{")
         bucket, _ = fencing_and_line_keys(probe_key(prefix))
-        asking = ScriptCall(REPLICA, 1, (bucket, primary))
+        asking = ScriptCall(REPLICA, 1, (bucket, primary, "connected" if is_connected else "gone"))
         wait = waiting_for(1 if is_connected else 0)
         (unconfirmed_ms, _), replicas = self._run_followed_by(asking, wait)
         if isinstance(replicas, Exception):  # the server does not allow WAIT
             return None, LOOK_AGAIN_AFTER
         if _is_confirmation(replicas):
-            super().run(asking._replace(values=(bucket, primary, "1")))
+            super().run(asking._replace(values=(bucket, primary, "confirming")))
             self._alone = ""
             self._is_confirming = True
             return None, 0.0

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from redis.exceptions import NoScriptError
 
 from ....errors import StoreError
-from ...keys import bucket_keys
+from ...keys import bucket_keys, fencing_and_line_keys
 from ..client.commands import Value
 from ..client.endpoint import Endpoint
 from ..scripts import Script, build_script, load_script
@@ -69,7 +69,7 @@ class RedisBuckets(RedisServer):
             wait = RESTORED_WITHIN - age_us / 1_000_000 if is_lost else 0.0
             self.known_buckets[_bucket(key)] = KnownBucket(version, time.monotonic() + wait)
         for key in {self.server_of(key): key for key in keys}.values():
-            self._client.ask(self._connections.command, "EVAL", self._trace(key).source, 1, key)
+            self._client.ask(self._send, "EVAL", self._trace(key).source, key)
 
     def _version_to_send(self, key: str) -> str:
         """The version of a lock's bucket, as far as this process knows.
@@ -105,12 +105,16 @@ class RedisBuckets(RedisServer):
 
         def has_script() -> bool:
             try:
-                self._connections.command("EVALSHA", self._trace(key).sha, 1, key)
+                self._send("EVALSHA", self._trace(key).sha, key)
             except NoScriptError:
                 return False
             return True
 
         return self._client.ask(has_script)
+
+    def _send(self, command: str, script: str, key: str) -> None:
+        bucket, _ = fencing_and_line_keys(key)
+        self._connections.command(command, script, 1, bucket)
 
     def _trace(self, key: str) -> Script:
         """An empty script that stands for these buckets. Redis keeps scripts when it is flushed.

@@ -335,8 +335,9 @@ def _acquire_values(request: LockRequest, known_version: str) -> dict[str, Value
         "own_worker": worker,
         "own_pid": f"{pid:d}",
         "own_call": call,
-        "known_version": known_version,
     }
+    if known_version:
+        values["known_version"] = known_version
     if mark:
         values["mark"] = mark.key
     if place:
