@@ -65,7 +65,7 @@ def may_release_soon(run: Run, holder: Holder, is_stored: bool) -> bool:
 
 def is_only_in_hooks(run: Run, holder: Holder) -> bool:
     """Whether a holder has stored its outcome, and nothing but its hooks keeps it from leaving."""
-    held_for = time.time() + run.locks.clock_ahead - holder.since
+    held_for = max(0.0, time.time() + run.locks.clock_ahead - holder.since)  # clocks differ
     if run.options.is_workflow or held_for < run.options.lock_min_hold_from_start:
         return False
     return bool(holder.task_id) and has_body_ended(run.task, holder.task_id)

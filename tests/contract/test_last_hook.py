@@ -186,6 +186,7 @@ def test_a_holder_whose_result_is_stored_covers_no_new_call(box_office, connect,
 
     office = box_office(**options)
     AppLocks.of(office.app).check()  # which reads the store's clock
+    AppLocks.of(office.app).shared.status.clock_ahead -= 60  # and may be wrong about it
     connect(call_again_in_slow_hook)
     office.script = [lambda task: "stale", lambda task: "fresh"]
     results = [office.buy.delay("gig", 7)]
