@@ -1,0 +1,74 @@
+"""Which runs get a slot before the tasks that a busy worker has prefetched.
+
+The runs of a lock start one after the other. If each of them had to queue for a slot, the lock
+would be idle for most of the time, and its line would take many times as long as its bodies. So the
+next run of a long line has *precedence*: it gets the next free slot.
+
+Such runs share half of the slots, so that other tasks always make progress. A *leading* line is
+much longer than most, so it decides when all work is done. It does not wait for shorter lines, and
+may leave a slot idle for a moment: on deck, or between two of its runs. Among many lines of one
+length that would be a waste, because then it is the slots that are scarce.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from .runs import TrackedRun, TrackedRuns
+
+#: A line only competes with those that have had one of so many last wake-ups. A lock that is paused
+#: or held for long needs no slot, however many runs wait for it.
+RECENT_WAKEUPS = 32
+
+
+class Precedence:
+    """Counts the slots that long lines have taken out of turn.
+
+    Attributes:
+        is_possible: Whether the pool lets a run go first. Only prefork does: see :mod:`.slots`.
+        runs: The runs in the pool that have precedence.
+        kept: Those that have left the pool, and whose slot stays free for the next of their line.
+    """
+
+    def __init__(self, tracked: TrackedRuns) -> None:
+        self._tracked = tracked
+        self._moving: deque[str] = deque(maxlen=RECENT_WAKEUPS)
+        self.is_possible = False
+        self.runs: set[TrackedRun] = set()
+        self.kept: set[TrackedRun] = set()
+
+    def allows(self, run: TrackedRun, slots: int) -> bool:
+        """Whether this run may have precedence, in a pool with so many slots."""
+        if not (self.is_possible and run.is_in_long_line):
+            return False
+        if self.next_in_pool(run.key) not in (None, run):
+            return False
+        half = slots // 2
+        taken = len(self.runs) + sum(last.key != run.key for last in self.kept)
+        if taken < half:
+            return True
+        # One slot too many, until a run of a shorter line ends. But never the last one.
+        own = sum(other.key == run.key for other in self.runs)
+        return own < taken == half < slots - 1 and self.is_leading(run.key)
+
+    def next_in_pool(self, key: str) -> TrackedRun | None:
+        """The first run of a lock that waits its turn for a slot. No later one may pass it."""
+        unstarted = (run for run in self._tracked.in_pool.get(key, ()) if run.started_at is None)
+        return next((run for run in unstarted if run not in self.runs), None)
+
+    def is_leading(self, key: str) -> bool:
+        """Whether this line has over a third of the runs of all lines that move."""
+        line = self._tracked.line
+        return 2 * len(line(key)) > sum(len(line(other)) for other in {*self._moving} - {key})
+
+    def give(self, run: TrackedRun) -> None:
+        """Give a run precedence, and any slot that is kept for its line."""
+        self.kept = {last for last in self.kept if last.key != run.key}
+        self.runs.add(run)
+
+    def note_hand_over(self, key: str, heir: str) -> None:
+        """A lock or seat has gone to this owner token. A whole lock's last holder is done now."""
+        self._moving.append(key)
+        for run in self._tracked.in_pool.get(key, ()):
+            if run.started_at is not None and run.owner_token != heir and not run.may_overlap:
+                self.runs.discard(run)
