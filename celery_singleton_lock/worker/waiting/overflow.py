@@ -215,7 +215,7 @@ class Overflow:
         is_ahead_of_last = line and place < line[-1].number
         if fetched_from(request.message) or is_ahead_of_last:
             return True
-        has_spare_run = bool(line or lines.runs.long_lines)
+        has_spare_run = bool(line or lines.runs.with_spare_runs)
         return has_spare_run and self._mover.can_send_back
 
     def trim(self, added: TrackedRun, is_new: bool) -> TrackedRun | None:
@@ -432,8 +432,8 @@ def _first_to_leave(runs: TrackedRuns, added: TrackedRun, is_full: bool) -> Trac
     """The run that leaves if one has to, now that ``added`` is parked."""
     candidates: list[TrackedRun] = []
     if is_full:  # the very last run of a line, whatever its priority
-        if added.key not in runs.long_lines:  # a line keeps its first run, so try others first
-            candidates += [runs.line(key)[-1] for key in islice(runs.long_lines, 10)]
+        if added.key not in runs.with_spare_runs:  # a line keeps its first run, so try others first
+            candidates += [runs.line(key)[-1] for key in islice(runs.with_spare_runs, 10)]
         candidates += runs.line(added.key)[-1:]
     if last_of_its_priority := runs.last(added.key, added.urgency):
         candidates.append(last_of_its_priority)

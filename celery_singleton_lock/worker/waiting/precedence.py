@@ -66,6 +66,16 @@ class Precedence:
         self.kept = {last for last in self.kept if last.key != run.key}
         self.runs.add(run)
 
+    def keep_slot(self, run: TrackedRun) -> None:
+        """Keep the slot of a run that has ended free for its line."""
+        self.runs.remove(run)
+        self.kept.add(run)
+
+    def take_from(self, run: TrackedRun) -> None:
+        """Count this run's slot no longer."""
+        self.runs.discard(run)
+        self.kept.discard(run)
+
     def note_hand_over(self, key: str, heir: str) -> None:
         """A lock or seat has gone to this owner token. A whole lock's last holder is done now."""
         self._moving.append(key)
