@@ -62,7 +62,8 @@ def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError
     # A new message would reset the queue's delivery count for a run that has crashed.
     if not (may_redeliver_locally and _is_counted_by_queue(run, reason)):
         # On its way to being parked, it is older than all that is in its queue.
-        to_front = bool(waiting.place) and not delay and not waiting.requeues
+        is_oldest = run.delivery.was_woken or not waiting.requeues
+        to_front = bool(waiting.place) and not delay and is_oldest
         try:
             send(run.task.app, run.delivery, new_headers, is_last_try, to_front)
         except RequeueError as error:

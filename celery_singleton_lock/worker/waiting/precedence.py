@@ -47,9 +47,12 @@ class Precedence:
         taken = len(self.runs) + sum(last.key != run.key for last in self.kept)
         if taken < half:
             return True
-        # One slot too many, until a run of a shorter line ends. But never the last one.
-        own = sum(other.key == run.key for other in self.runs)
-        return own < taken == half < slots - 1 and self.is_leading(run.key)
+        # A leading line takes one slot more, until the run that is in its way has ended.
+        if not (taken == half < slots - 1 and self.is_leading(run.key)):
+            return False
+        has_none = all(other.key != run.key for other in self.runs)
+        rivals = {other.key for other in self.runs | self.kept} - {run.key}
+        return has_none or not all(map(self.is_leading, rivals))
 
     def next_in_pool(self, key: str) -> TrackedRun | None:
         """The first run of a lock that waits its turn for a slot. No later one may pass it."""
