@@ -61,7 +61,8 @@ def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError
         new_headers[PINNED_KEY] = run.key.removeprefix(run.locks.address.key_prefix)
     # A new message would reset the queue's delivery count for a run that has crashed.
     if not (may_redeliver_locally and _is_counted_by_queue(run, reason)):
-        # On its way to being parked, it is older than all that is in its queue.
+        # On its way to being parked, a new run is older than all that is in its queue. So is one
+        # that has just missed its turn.
         is_oldest = run.delivery.was_woken or not waiting.requeues
         to_front = bool(waiting.place) and not delay and is_oldest
         try:

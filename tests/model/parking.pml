@@ -1,6 +1,10 @@
 /* Runs that wait without a slot: each worker's main process holds them back, and is called.
  *
- * Every worker has one slot; who has none stands in the pool's own queue. */
+ * Every worker has one slot; who has none stands in the pool's own queue. With LONG_LINE, each run
+ * has precedence, and the slot is the one that its line may take out of turn. */
+#ifndef LONG_LINE
+#define LONG_LINE 0
+#endif
 #ifndef RUNS
 #define RUNS 3
 #endif
@@ -15,6 +19,7 @@
 #define LEFT(t) (!done[RUN(t)])
 #define BUSY_ELSEWHERE 255
 #define NEW 254
+#define KEPT 253                         /* a slot stays free for the next run of the line */
 
 /* What becomes of a delivery. OVER: only the store may still know its owner token. */
 #define OVER 0
@@ -40,6 +45,7 @@ bit left_free[WORKERS];                  /* it has let its turn pass: WorkerLine
 byte sent[WORKERS];                      /* the last run that went to the pool */
 bit is_heir[WORKERS];                    /* the lock was set aside for that run */
 byte without_slot[WORKERS];              /* a run that was called without one */
+byte keeps_turn[WORKERS];                /* the same, but the lock still waits for it */
 byte slot[WORKERS];                      /* who has it */
 
 byte mishaps = MISHAPS;                  /* of any kind */
@@ -85,7 +91,11 @@ inline note_end(t) {
   :: else
   fi;
   if
-  :: slot[at[t]] == t -> slot[at[t]] = 0
+  :: slot[at[t]] == t -> slot[at[t]] = (LONG_LINE && parked[at[t]] && !sent[at[t]] -> KEPT : 0)
+  :: else
+  fi;
+  if
+  :: keeps_turn[at[t]] == t -> keeps_turn[at[t]] = 0
   :: else
   fi;
   is[t] = OVER }
@@ -94,6 +104,23 @@ inline requeue(t) { message[RUN(t)] = number[t]; note_end(t) }
 
 inline begin(t) {
   is[t] = BODY; slot[at[t]] = t; assert(bodies == 0); bodies++ }
+
+inline give_way(t) { without_slot[at[t]] = t; is_due[at[t]] = 1; declines[at[t]] = declines[at[t]] | BIT(t) }
+
+inline take_kept_slot(p) { slot[p] = (slot[p] == KEPT -> 0 : slot[p]) }
+
+inline end_turn(p) {
+  if
+  :: is[keeps_turn[p]] == SENT -> give_way(keeps_turn[p]); is_heir[p] = 0
+  :: else
+  fi;
+  keeps_turn[p] = 0 }
+
+inline note_start(t) {                   /* the next run has a slot too, so the line is reported again */
+  if
+  :: LONG_LINE && without_slot[at[t]] == t -> without_slot[at[t]] = 0; is_due[at[t]] = 1
+  :: else
+  fi }
 
 inline follow(t) {                       /* WorkerLines.wake */
   calls[at[t]] = calls[at[t]] & ~BIT(t);
@@ -107,9 +134,11 @@ inline follow(t) {                       /* WorkerLines.wake */
        fi
      }
      if
-     :: w -> without_slot[at[t]] = t; is_due[at[t]] = 1; declines[at[t]] = declines[at[t]] | BIT(t)
+     :: w && LONG_LINE && !keeps_turn[at[t]] -> keeps_turn[at[t]] = t; w = 0
+     :: w && !(LONG_LINE && !keeps_turn[at[t]]) -> give_way(t)
      :: else
      fi;
+     take_kept_slot(at[t]);
      parked[at[t]] = parked[at[t]] & ~BIT(t); is[t] = SENT; sent[at[t]] = t; is_heir[at[t]] = !w
   :: else ->
 #ifndef DROPS_UNKNOWN_CALLS
@@ -157,7 +186,8 @@ end:
           :: s.owner == t -> begin(t)
           :: s.owner != t && without_slot[at[t]] == t -> is[t] = STAYS; slot[at[t]] = t; s.awake = s.awake | BIT(t)
           :: else -> requeue(t)
-          fi
+          fi;
+          note_start(t)
        fi; tidy() }
   :: d_step { is[t] == STAYS && (s.heir == t || IS_FREE(s)) -> acquire(s, t);
        if
@@ -190,7 +220,7 @@ inline kill(p) {                         /* and start anew, with another list of
   }
   s.listed[WORKERS] = s.listed[WORKERS] | s.listed[p]; s.listed[p] = 0;
   parked[p] = 0; calls[p] = 0; is_due[p] = 0; declines[p] = 0; reporting[p] = 0; way[p] = 0;
-  left_free[p] = 0; sent[p] = 0; is_heir[p] = 0; without_slot[p] = 0; slot[p] = 0 }
+  left_free[p] = 0; sent[p] = 0; is_heir[p] = 0; without_slot[p] = 0; keeps_turn[p] = 0; slot[p] = 0 }
 
 proctype Main(byte p) {
 end:
@@ -203,22 +233,35 @@ end:
        reporting[p] = 1 | WAITING(p); way[p] = IS_ONE_ON_ITS_WAY(p) }
   :: d_step { reporting[p] -> park(s, p, reporting[p] & ~1, way[p]); reporting[p] = 0; way[p] = 0; tidy() }
   :: d_step { slot[p] == BUSY_ELSEWHERE -> slot[p] = 0; tidy() }
+#ifndef NEVER_ENDS_A_TURN
+  :: d_step { keeps_turn[p] -> end_turn(p); tidy() }
+#endif
+#ifndef NEVER_GIVES_UP_A_SLOT
+  :: d_step { slot[p] == KEPT -> slot[p] = 0; tidy() }
+#endif
   :: d_step { mishaps && slot[p] == 0 && sent[p] == 0 -> mishaps--; slot[p] = BUSY_ELSEWHERE; tidy() }
   :: d_step { mishaps && calls[p] -> mishaps--; is_excused = 1; calls[p] = 0; tidy() }
   :: d_step { mishaps && reporting[p] -> mishaps--; is_excused = 1; reporting[p] = 0; declines[p] = 0; tidy() }
   :: d_step { mishaps && (parked[p] || sent[p]) -> mishaps--; is_excused = 1; kill(p); tidy() }
   od }
 
+#ifdef NEVER_ENDS_A_TURN
+#define WILL_DECLINE(t) false
+#else
+#define WILL_DECLINE(t) (keeps_turn[at[t]] == t)   /* its timer is far shorter than a hand-over */
+#endif
+
 proctype Time() {
 end:
   do
   :: d_step { s.owner && is[s.owner] != BODY -> s.owner = 0; tidy() }
   :: d_step { s.heir && !((calls[0] | calls[1] | declines[0] | declines[1]) & BIT(s.heir)) &&
-       is[s.heir] != STAYS && !(is[s.heir] == SENT && slot[at[s.heir]] != BUSY_ELSEWHERE) ->
+       is[s.heir] != STAYS && !WILL_DECLINE(s.heir) &&
+       !(is[s.heir] == SENT && slot[at[s.heir]] != BUSY_ELSEWHERE) ->
        assert(is_excused); s.heir = 0; tidy() }
   :: d_step { s.listed[WORKERS] -> s.listed[WORKERS] = 0; tidy() }
   :: d_step { s.queued -> s.queued = 0; tidy() }
-  :: timeout -> assert(ALL_DONE); break
+  :: timeout -> assert(ALL_DONE && slot[0] != KEPT && slot[1] != KEPT); break
   od }
 
 init { atomic {

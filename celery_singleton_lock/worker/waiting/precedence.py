@@ -2,12 +2,12 @@
 
 The runs of a lock start one after the other. If each of them had to queue for a slot, the lock
 would be idle for most of the time, and its line would take many times as long as its bodies. So the
-next run of a long line has *precedence*: it gets the next free slot.
+next run of a long line has *precedence*: it gets the next free slot. Such runs share half of the
+slots, so that other tasks keep the rest.
 
-Such runs share half of the slots, so that other tasks always make progress. A *leading* line is
-much longer than most, so it decides when all work is done. It does not wait for shorter lines, and
-may leave a slot idle for a moment: on deck, or between two of its runs. Among many lines of one
-length that would be a waste, because then it is the slots that are scarce.
+A *leading* line is much longer than most, so it decides when all work is done. It does not wait for
+shorter lines, and may leave a slot idle for a moment: on deck, or between two of its runs. Among
+many lines of one length that would be a waste, because then it is the slots that are scarce.
 """
 
 from __future__ import annotations
@@ -19,6 +19,11 @@ from .runs import TrackedRun, TrackedRuns
 #: A line only competes with those that have had one of so many last wake-ups. A lock that is paused
 #: or held for long needs no slot, however many runs wait for it.
 RECENT_WAKEUPS = 32
+#: Seconds. A run that has given way then waits about a second in its slot. Behind a slower run than
+#: this, it would wait in vain, and be requeued behind later calls.
+SLOW_RUN = 0.9
+#: Seconds for which a free lock waits for a slot at most, to prevent that.
+LONGEST_GRACE = 15.0
 
 
 class Precedence:
@@ -47,32 +52,43 @@ class Precedence:
         taken = len(self.runs) + sum(last.key != run.key for last in self.kept)
         if taken < half:
             return True
-        # A leading line takes one slot more, until the run that is in its way has ended.
-        if not (taken == half < slots - 1 and self.is_leading(run.key)):
+        # A leading line may take one slot more, but never the last. That ends by itself, because
+        # a shorter line then gets no slot for its next run, and a leading one no second slot.
+        if taken > half or taken + 1 >= slots or not self.is_leading(run.key):
             return False
-        has_none = all(other.key != run.key for other in self.runs)
+        has_no_slot = all(other.key != run.key for other in self.runs)
         rivals = {other.key for other in self.runs | self.kept} - {run.key}
-        return has_none or not all(map(self.is_leading, rivals))
+        return has_no_slot or not all(map(self.is_leading, rivals))
 
     def next_in_pool(self, key: str) -> TrackedRun | None:
         """The first run of a lock that waits its turn for a slot. No later one may pass it."""
-        unstarted = (run for run in self._tracked.in_pool.get(key, ()) if run.started_at is None)
-        return next((run for run in unstarted if run not in self.runs), None)
+        return next((run for run in self._unstarted(key) if run not in self.runs), None)
+
+    def _unstarted(self, key: str) -> list[TrackedRun]:
+        return [run for run in self._tracked.in_pool.get(key, ()) if run.started_at is None]
 
     def is_leading(self, key: str) -> bool:
         """Whether this line has over a third of the runs of all lines that move."""
         line = self._tracked.line
         return 2 * len(line(key)) > sum(len(line(other)) for other in {*self._moving} - {key})
 
+    def grace(self, key: str) -> float:
+        """Seconds for which a slow line's lock waits for a slot: as long as a run takes."""
+        took = self._tracked.lines[key].last_took
+        return min(took, LONGEST_GRACE) if took > SLOW_RUN else 0.0
+
     def give(self, run: TrackedRun) -> None:
         """Give a run precedence, and any slot that is kept for its line."""
         self.kept = {last for last in self.kept if last.key != run.key}
         self.runs.add(run)
 
-    def keep_slot(self, run: TrackedRun) -> None:
-        """Keep the slot of a run that has ended free for its line."""
+    def keep_slot(self, run: TrackedRun) -> bool:
+        """Keep the slot of a run that has just ended, if its line needs it. False if not."""
+        if run.started_at is None or self._unstarted(run.key) or not self.is_leading(run.key):
+            return False
         self.runs.remove(run)
         self.kept.add(run)
+        return True
 
     def take_from(self, run: TrackedRun) -> None:
         """Count this run's slot no longer."""

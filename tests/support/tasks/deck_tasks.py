@@ -1,12 +1,15 @@
 """Orders that may wait on deck, or come in bursts; see worker_app.
 
 With the setting ``on_deck_for``, a run stays on deck for so many seconds, so that even a busy
-machine can cause an accident in that time. With ``needs_name``, the deck needs that of billiard.
+machine can cause an accident in that time. With ``slot_kept_for``, a long line keeps its slot for
+so many seconds. With ``needs_name``, the deck and precedence need that of billiard.
 """
 
 from __future__ import annotations
 
 import logging
+import os
+import time
 from functools import partial
 from unittest import mock
 
@@ -14,14 +17,19 @@ from celery_singleton_lock import SingletonTask, compatibility
 from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.locking.stores.redis import lease
 from celery_singleton_lock.worker import deck
-from support.apps.worker_app import _recorded, _wait_at_gate, app
+from celery_singleton_lock.worker.waiting import lines
+from support.apps.worker_app import _recorded, _wait_at_gate, app, history
+from support.tasks.history import Run as Recorded
 
 if "on_deck_for" in app.conf:
     # Unlike an assignment, a patch fails if its constant has moved to another module.
     mock.patch.object(lease, "ON_DECK_FOR", app.conf.on_deck_for).start()
     mock.patch.multiple(deck, TIME_LIMIT_GRACE=3600.0, BRIEF_HOLD=1.0).start()
 if "needs_name" in app.conf:
-    compatibility.TABLE["deck"].append(compatibility.Row("billiard.pool", app.conf.needs_name))
+    for rows in compatibility.TABLE["deck"], compatibility.TABLE["precedence"]:
+        rows.append(compatibility.Row("billiard.pool", app.conf.needs_name))
+if "slot_kept_for" in app.conf:
+    mock.patch.object(lines, "SLOT_KEPT_FOR", app.conf.slot_kept_for).start()
 
 
 class Order(SingletonTask):
@@ -38,6 +46,14 @@ def _run(self, label, gate=""):
     with _recorded(self, label):
         if gate:
             _wait_at_gate(gate)
+
+
+@app.task(name="deck_tasks.plain", bind=True, shared=False)
+def plain(self, label, gate):
+    """A task without a lock, in the same history as the orders."""
+    start = time.monotonic()
+    with history().recorded(Recorded(self.name, self.request.id, label, os.getpid(), 0, 0, start)):
+        _wait_at_gate(gate)
 
 
 in_line = partial(

@@ -12,6 +12,7 @@ from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog.fetcher import Fetcher
 from celery_singleton_lock.worker.waiting.lines import WorkerLines
 from celery_singleton_lock.worker.waiting.overflow import Overflow
+from celery_singleton_lock.worker.waiting.precedence import Precedence
 from support.unit.simulated_fleet import BROKERS, Fleet
 
 #: Seconds of a dozen steps. A lock that is idle for longer has waited for a timer or a heartbeat.
@@ -55,21 +56,22 @@ def no_seat_is_idle_beside_a_waiting_run_with_a_slot(fleet):
 
     fleet.run_to_the_end()
 
-    assert fleet.longest_idle < 3 * AT_ONCE
+    # Seats may wait at one full worker after the other, but never for a heartbeat or a body.
+    assert fleet.longest_idle < 7 * AT_ONCE
 
 
 def a_run_on_a_busy_worker_is_not_starved_by_a_stream_on_another(fleet):
     fleet.add_worker(2)
     fleet.add_worker(1, "busy")
-    fleet.publish(5, 0.4)
+    fleet.publish(2, 3.5)  # longer than a run waits in its slot
     fleet.run(0.1)
     (call,) = fleet.publish(1, 0.1, queue="busy")
-    fleet.publish(4, 0.5, lock=None, queue="busy")
+    fleet.publish(4, 0.1, lock=None, queue="busy")
 
-    for _ in range(60):  # more than either worker can do
-        fleet.publish(2, 0.4)
-        fleet.publish(1, 0.6, lock=None, queue="busy")
-        fleet.run(0.5)
+    for _ in range(40):  # more than either worker can do
+        fleet.publish(1, 3.5)
+        fleet.publish(11, 0.1, lock=None, queue="busy")
+        fleet.run(1.0)
 
     assert call.ends, "it starves"
 
@@ -215,7 +217,119 @@ def many_calls_of_each_priority_start_by_priority_and_then_in_order(fleet):
     assert places_lost(fleet, in_order) <= 50  # as without priorities
 
 
+def time_taken(fleet, calls):
+    """Run until these calls have ended. Returns the seconds from the first start to the last end."""
+    while not all(call.ends for call in calls):
+        fleet.run(0.05)
+    return fleet.clock() - min(call.started_at for call in calls)
+
+
+def a_long_line_keeps_its_lock_busy_beside_other_tasks(fleet):
+    add_workers(fleet, least_slots=2)
+    calls = fleet.publish(150, 0.1)
+    fleet.run(1.0)
+    others = fleet.publish(300, 1.0, lock=None)
+
+    # It queues for a slot once on each worker, if that was not busy before.
+    assert time_taken(fleet, calls) < 1.35 * sum(call.seconds for call in calls), "its lock is idle"
+    slots = sum(worker.slots for worker in fleet.workers)
+    assert sum(call.ends for call in others) > 12 * slots / 2
+
+
+def a_long_line_keeps_its_seats_busy_beside_other_tasks(fleet):
+    fleet.add_worker(2 * (limit := fleet.chance.choice([2, 3])))
+    calls = fleet.publish(100 * limit, 0.1, limit=limit)
+    fleet.run(1.0)
+    fleet.publish(300, 0.3, lock=None)
+
+    assert time_taken(fleet, calls) < 1.35 * sum(call.seconds for call in calls) / limit
+
+
+def two_long_lines_both_keep_their_locks_busy(fleet):
+    fleet.add_worker(4)
+    fleet.pause(0, 1)
+    calls = fleet.publish(100, 0.03, lock=0) + fleet.publish(100, 0.03, lock=1)
+    fleet.run(1.0)
+    fleet.resume()
+    fleet.run(0.2)
+    fleet.publish(200, 0.1, lock=None)
+
+    assert time_taken(fleet, calls) < 1.35 * 100 * 0.03
+
+
+def long_lines_leave_half_of_the_slots_to_other_tasks(fleet):
+    fleet.add_worker(slots := fleet.chance.choice([2, 3, 4, 8]))
+    for count in 1, 2, slots:
+        fleet.pause(*range(count))
+        for lock in range(count):
+            fleet.publish(fleet.chance.choice([60, 200]), 0.03, lock)
+        fleet.run(2.0)
+        fleet.resume()
+        fleet.run(0.3)
+
+        others = fleet.publish(20, 0.03, lock=None)
+        # They are behind one run of each line. Each step of a task takes time too.
+        fleet.run(0.2 + 1.2 * sum(call.seconds for call in others) / (slots // 2))
+
+        assert all(call.ends for call in others), "they starve"
+        fleet.run_to_the_end()
+
+
+def a_worker_full_of_slow_tasks_does_not_hold_up_a_fast_line(fleet):
+    fleet.add_worker(2)
+    fleet.add_worker(4, "busy")
+    fleet.pause(0)
+    for _ in range(20):
+        calls = fleet.publish(2, 0.01)
+        fleet.publish(1, 0.01, queue="busy")
+        fleet.run(0.05)
+    fleet.publish(4, 60.0, lock=None, queue="busy")
+    fleet.run(1.0)
+
+    fleet.resume()
+    fleet.run(1.0)
+
+    assert all(call.ends for call in calls), "it is held up"
+
+
+def a_slow_line_on_busy_workers_keeps_its_order(fleet):
+    workers = fleet.add_worker(3), fleet.add_worker(3)
+    calls = fleet.publish(30, 3.0)
+    fleet.run(1.0)
+    fleet.publish(1500, 0.3, lock=None)
+
+    time_taken(fleet, calls)
+
+    # A worker only learns from the first run that gives way that the line is slow.
+    places = [calls.index(call) for call in fleet.started if call.key]
+    overtaken = [number for place, number in enumerate(places) if place > number + 2]
+    assert len(overtaken) <= len(workers), "out of order"
+
+
+def busy_workers_share_a_backlog_by_their_slots(fleet):
+    fleet.add_worker(2)
+    larger = fleet.add_worker(4)
+    calls = fleet.publish(300, 0.2)  # too slow for large batches, which would blur the shares
+    fleet.run(1.0)
+    fleet.publish(700, 0.5, lock=None)
+
+    time_taken(fleet, calls)
+
+    assert 0.8 < share(larger, calls[100:]) < 1.2
+    assert places_lost(fleet, calls) <= 20
+
+
+#: With these, ``acks_late`` lets the runs go on deck too.
+ON_BUSY_WORKERS = [
+    a_long_line_keeps_its_lock_busy_beside_other_tasks,
+    two_long_lines_both_keep_their_locks_busy,
+    long_lines_leave_half_of_the_slots_to_other_tasks,
+    a_worker_full_of_slow_tasks_does_not_hold_up_a_fast_line,
+]
 ON_EACH_BROKER = [
+    *ON_BUSY_WORKERS,
+    a_long_line_keeps_its_seats_busy_beside_other_tasks,
+    a_slow_line_on_busy_workers_keeps_its_order,
     a_long_line_starts_in_order_and_leaves_its_lock_no_idle_time,
     no_seat_is_idle_beside_a_waiting_run_with_a_slot,
     a_run_on_a_busy_worker_is_not_starved_by_a_stream_on_another,
@@ -231,6 +345,8 @@ SCENARIOS = [
     *((scenario, broker) for scenario in ON_EACH_BROKER for broker in BROKERS),
     (workers_share_a_backlog_by_their_slots, "redis"),
     (workers_share_a_backlog_by_their_slots, "rabbitmq"),
+    (busy_workers_share_a_backlog_by_their_slots, "redis"),
+    (busy_workers_share_a_backlog_by_their_slots, "rabbitmq"),
     (a_hot_lock_is_fetched_and_reported_in_batches, "redis"),
 ]
 pytestmark = pytest.mark.lengthy
@@ -287,6 +403,7 @@ def no_run_goes_on_deck_while_another_task_wants_the_slot(fleet):
         a_line_of_fast_and_slow_runs_keeps_its_order_on_deck,
         no_run_goes_on_deck_while_another_task_wants_the_slot,
         nothing_is_lost_in_pauses_deploys_and_kills,
+        *ON_BUSY_WORKERS,
     ],
 )
 def test_a_fleet_with_acks_late(monkeypatch, scenario, broker, seed):
@@ -338,6 +455,31 @@ FAULTS = {
         the_order_survives_a_warm_shutdown,
         "out of order",
     ),
+    "precedence": (
+        (Precedence, "allows", lambda *_: False),
+        a_long_line_keeps_its_lock_busy_beside_other_tasks,
+        "its lock is idle",
+    ),
+    "the slot that is kept for a line": (
+        (Precedence, "keep_slot", lambda *_: False),
+        a_long_line_keeps_its_lock_busy_beside_other_tasks,
+        "its lock is idle",
+    ),
+    "the bound on precedence": (
+        (Precedence, "allows", lambda *_: True),
+        long_lines_leave_half_of_the_slots_to_other_tasks,
+        "they starve",
+    ),
+    "the end of a turn without a slot": (
+        (WorkerLines, "end_turn", lambda *_: None),
+        a_worker_full_of_slow_tasks_does_not_hold_up_a_fast_line,
+        "it is held up",
+    ),
+    "the longer turn of a slow line": (
+        (Precedence, "grace", lambda *_: 0.0),
+        a_slow_line_on_busy_workers_keeps_its_order,
+        "out of order",
+    ),
     "batches": (
         (Fetcher, "fetch_batch", lambda *_: None),
         a_hot_lock_is_fetched_and_reported_in_batches,
@@ -350,6 +492,8 @@ FAULTS = {
 def test_the_simulation_notices_a_broken_rule(monkeypatch, fault):
     patch, scenario, complaint = FAULTS[fault]
     monkeypatch.setattr(*patch)
+    # On Redis, a run that has missed its turn is requeued at the front.
+    broker = "rabbitmq" if scenario is a_slow_line_on_busy_workers_keeps_its_order else "redis"
 
     with pytest.raises(AssertionError, match=complaint):
-        scenario(Fleet(monkeypatch, "redis", seed=0))
+        scenario(Fleet(monkeypatch, broker, seed=0))
