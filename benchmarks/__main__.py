@@ -19,6 +19,7 @@ from redis_server import RedisServer
 
 from . import (
     brokers,
+    customers,
     fleet,
     hot,
     keys,
@@ -73,6 +74,7 @@ def _arguments() -> argparse.Namespace:
     )
     names = (
         "hot",
+        "customers",
         "runs",
         "pairs",
         "replicas",
@@ -111,6 +113,7 @@ def _measurements(
     )
     measurements = {
         "hot": lambda: hot.measure(locks, effort),
+        "customers": lambda: customers.measure(locks, effort),
         "runs": lambda: runs.measure(servers, effort),
         "pairs": lambda: pairs.measure(locks, effort),
         "replicas": lambda: replicas.measure(effort),

@@ -15,6 +15,7 @@ class Effort(NamedTuple):
     Attributes:
         rounds: How often each contender has its turn.
         orders: Empty orders that pass through a hot lock per turn.
+        of_customers: Orders of all customers per turn, where each customer has a lock.
         runs: Task runs per turn.
         pairs: Times that a lock is taken and released per turn.
         duplicates: Publishes of a duplicate per turn.
@@ -27,6 +28,7 @@ class Effort(NamedTuple):
 
     rounds: int = 15
     orders: int = 2000
+    of_customers: int = 600
     runs: int = 200
     pairs: int = 300
     duplicates: int = 200
@@ -40,6 +42,7 @@ class Effort(NamedTuple):
 QUICK = Effort(
     rounds=3,
     orders=500,
+    of_customers=200,
     runs=50,
     pairs=100,
     duplicates=50,

@@ -5,33 +5,24 @@ Two workers with two processes each, which log at INFO and acknowledge late.
 
 from __future__ import annotations
 
-import os
 import statistics
-import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
 from importlib.util import find_spec
-from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import uuid4
 
-import redis
-
-from fleet import Fleet
 from redis_server import RedisServer
-from support.started.rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
+from support.started.rabbitmq_server import RabbitmqServerNotFound
 
-from .contenders import NAMES, hot
+from .contenders import NAMES
 from .effort import Effort, in_turn, log
-from .network import at_a_distance
+from .orders import Order, Shop, open_shop
 from .report import Figure, Section, Spread, Table, ratios, spread
 
-WORKERS, SLOTS = 2, 2
+SLOTS = 2
 #: How many calls at the head of a burst get a ticket.
 TICKETS = 10
-#: Seconds until all orders of a sale have passed.
-LONGEST = 300.0
 ONLY_LOCKS = {name: name for name in ("ours", "redis_py_lock", "python_redis_lock")}
 
 
@@ -117,67 +108,32 @@ def measure(locks: RedisServer, effort: Effort) -> Section:
 def _rounds(
     scene: Scene, locks: RedisServer, names: Sequence[str], effort: Effort
 ) -> dict[str, list[Sale]]:
-    with ExitStack() as stack:
-        if scene.has_rabbitmq:
-            broker_url = stack.enter_context(RabbitmqServer()).url
-        else:
-            broker_url = stack.enter_context(RedisServer()).url()
-        os.environ[hot.BROKER] = stack.enter_context(at_a_distance(broker_url, scene.round_trip))
-        os.environ[hot.STORE] = stack.enter_context(at_a_distance(locks.url(), scene.round_trip))
-        os.environ[hot.RESULTS] = os.environ[hot.BROKER] if scene.stores_results else ""
-        notes = stack.enter_context(locks.client())
-        app = hot.new_app(broker_url)
-        app.conf.singleton_store_url = locks.url()  # where its calls are reserved
-        fleet = stack.enter_context(Fleet(app, "hot"))
-        for number in range(WORKERS):
-            fleet.start_worker(f"worker{number}", SLOTS, hot.QUEUE, loglevel="INFO")
-        fleet.wait_until_ready()
-        sales = defaultdict(list)
-        count = effort.orders // 4 if scene.body else effort.orders
+    sales = defaultdict(list)
+    count = effort.orders // 4 if scene.body else effort.orders
+    with open_shop(
+        locks, SLOTS, scene.round_trip, scene.has_rabbitmq, scene.stores_results
+    ) as shop:
         for name in in_turn(f"hot, {scene.title}", names, min(effort.rounds, 5)):
             is_warm = bool(sales[name])
-            task = app.tasks[scene.tasks[name]]
-            sales[name].append(_sale(task, notes, count if is_warm else 100, scene))
+            sales[name].append(_sale(shop, scene.tasks[name], count if is_warm else 100, scene))
             log(f"  {name}: {sales[name][-1].rate:.0f} a second")
     return {name: found[1:] for name, found in sales.items()}
 
 
-def _sale(task: Any, notes: redis.Redis, count: int, scene: Scene) -> Sale:
+def _sale(shop: Shop, task_name: str, count: int, scene: Scene) -> Sale:
     """Sell a new product, so that no worker expects its lock to be held."""
-    control, sku = task.app.control, str(uuid4())
-    notes.delete(hot.ORDERED, hot.WAITED)
-    if not scene.is_live:  # or the publisher would set the pace
-        control.cancel_consumer(hot.QUEUE, reply=True, limit=WORKERS, timeout=LONGEST)
-        time.sleep(1.2)  # a worker's last BRPOP lasts a second, and would get the first call
-    with task.app.producer_or_acquire() as producer:
-        for number in range(count):
-            task.apply_async((sku, number, scene.body), producer=producer)
-    if not scene.is_live:
-        control.add_consumer(hot.QUEUE)
-    give_up_at = time.monotonic() + LONGEST
-    others = 0
-    while (ordered := notes.llen(hot.ORDERED)) < count or notes.llen(hot.WAITED) < others:
-        if time.monotonic() > give_up_at:
-            raise RuntimeError(f"{task.name}: the sale has not ended in {LONGEST:g} s")
-        if scene.is_live and ordered < count:
-            task.app.tasks["unrelated"].delay(time.monotonic())
-            others += 1
-        time.sleep(0.05)
-    waits = [1000 * float(seconds) for seconds in notes.lrange(hot.WAITED, 0, -1)]
-    runs = sorted(tuple(map(float, run.split())) for run in notes.lrange(hot.ORDERED, 0, -1))
-    numbers = [int(number) for _, _, number in runs]
-    if sorted(numbers) != list(range(count)):
-        raise RuntimeError(f"{task.name}: an order was lost, or ran twice")
-    if any(later[0] < earlier[1] for earlier, later in pairwise(runs)):
-        raise RuntimeError(f"{task.name}: two orders overlapped")
+    sku = str(uuid4())
+    orders = [Order(sku, number, scene.body) for number in range(count)]
+    runs, others_wait = shop.run(task_name, orders, scene.is_live, 0.0 if scene.is_live else None)
+    numbers = [run.number for run in runs]
     return Sale(
-        rate=(count - 1) / (runs[-1][0] - runs[0][0]),
+        rate=(count - 1) / (runs[-1].began - runs[0].began),
         overtakers=max(
             sum(other > first for other in numbers[: numbers.index(first)])
             for first in range(TICKETS)
         ),
         places_lost=max(place - number for place, number in enumerate(numbers)),
-        others_wait=statistics.median(waits or [0.0]),
+        others_wait=others_wait,
     )
 
 

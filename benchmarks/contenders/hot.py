@@ -1,4 +1,4 @@
-"""Orders for one product, which must not overlap: the same body under several locks."""
+"""Orders that must not overlap if they have the same ``sku``: the same body under several locks."""
 
 from __future__ import annotations
 
@@ -29,9 +29,10 @@ _store_url = os.environ.get(STORE, _notes_url)
 _client = redis.Redis.from_url(_store_url)
 
 
-def unrelated(sent_at: float) -> None:
+def unrelated(sent_at: float, seconds: float) -> None:
     """A task without a lock, in the same queue."""
     _notes.rpush(WAITED, time.monotonic() - sent_at)
+    time.sleep(seconds)
 
 
 def ours(sku: str, number: int, seconds: float) -> None:  # noqa: ARG001

@@ -218,7 +218,7 @@ def many_calls_of_each_priority_start_by_priority_and_then_in_order(fleet):
 
 
 def time_taken(fleet, calls):
-    """Run until these calls have ended. Returns the seconds from the first start to the last end."""
+    """Run until these calls have ended. Returns the seconds since the first one's start."""
     while not all(call.ends for call in calls):
         fleet.run(0.05)
     return fleet.clock() - min(call.started_at for call in calls)
