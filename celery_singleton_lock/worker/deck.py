@@ -55,7 +55,9 @@ class DeckVisit:
 
     def note_slot(self, request: BaseRequest) -> None:
         """A child has taken the run, and the pool has started its time limits."""
-        if not self._has_turn:
+        if self._has_turn:  # it has had to wait for its slot
+            self.note_turn(request)
+        else:
             restart_time_limits(request, TIME_LIMIT_GRACE)
 
     def note_turn(self, request: BaseRequest) -> None:

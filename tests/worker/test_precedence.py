@@ -17,12 +17,16 @@ from support.worker.worker_fleet import NO_REMOTE_CONTROL
 class BusyWorker:
     """Two slots, which plain tasks fill. More of those are prefetched, and a line's lock is free.
 
+    Args:
+        replaced: How many brief tasks come before the second plain task.
+        first: Options for the line's first call.
+
     Attributes:
         line: The task ids of the line. The first has passed the prefetched tasks.
         prefetched: Those of the plain tasks without a slot.
     """
 
-    def __init__(self, fleet, label, task, **first):
+    def __init__(self, fleet, label, task, replaced, **first):
         self.fleet, self.label = fleet, label
         (self.worker,) = fleet.workers
         self.key = order.lock(label).key
@@ -32,9 +36,13 @@ class BusyWorker:
                 options = first if number == 0 else {}
                 self.line += fleet.publish(task, label, f"{label}-line", **options)
                 fleet.wait_until_parked(self.key, number + 1)
-            self.fill_slots("one", "two")
+            self.fill_slots("two")
+            fleet.publish(plain, f"{label}-brief", f"{label}-brief", count=replaced)
+            (last,) = fleet.publish(plain, label, f"{label}-one")
             self.prefetched = fleet.publish(plain, label, f"{label}-rest", count=3)
             fleet.wait_for_log(f"[{self.prefetched[-1]}] received")
+            self.open("brief")
+            wait_until(lambda: last in self.started(), "all slots are taken")
         wait_until(lambda: not fleet.locks.line(self.key), "it has given way, for lack of a slot")
 
     def fill_slots(self, *gates):
@@ -80,12 +88,12 @@ class BusyWorker:
 
 @pytest.fixture
 def busy_worker(new_fleet, label):
-    def busy_worker(kind="redis", task=early, first=None, **settings):
+    def busy_worker(kind="redis", task=early, first=None, replaced=0, **settings):
         # The slot is kept for so long that even a slow machine hands the lock over within that.
         settings = {"slot_kept_for": 3, "include": ["support.tasks.deck_tasks"], **settings}
         fleet = new_fleet(kind, **settings)
         fleet.start()
-        return BusyWorker(fleet, label, task, **first or {})
+        return BusyWorker(fleet, label, task, replaced, **first or {})
 
     return busy_worker
 
@@ -118,9 +126,21 @@ def test_other_tasks_get_the_other_slot(busy_worker):
     busy.run_in_one_slot(8)
 
 
+@pytest.mark.by_version
+def test_it_also_passes_the_tasks_that_celery_has_let_into_a_full_pool(busy_worker):
+    """Each child that is replaced makes room for one task too many."""
+    busy = busy_worker(worker_max_tasks_per_child=1, replaced=3)
+
+    busy.start_first()
+
+    started = busy.run_in_one_slot(8)
+    assert [each for each in started if each in busy.line] == busy.line
+
+
 @SLOW
-def test_the_line_queues_for_its_slots_if_celery_lacks_a_name(busy_worker):
-    busy = busy_worker(needs_name="renamed")
+@pytest.mark.parametrize("setup", [{"needs_name": "renamed"}, {"worker_pool_putlocks": False}])
+def test_the_line_queues_for_its_slots_where_no_run_can_pass(busy_worker, setup):
+    busy = busy_worker(**setup)
 
     assert busy.run_in_one_slot(8) == busy.prefetched + busy.line
 

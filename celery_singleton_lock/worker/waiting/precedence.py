@@ -3,26 +3,28 @@
 The runs of a lock start one after the other. If each of them had to queue for a slot, the lock
 would be idle for most of the time, and its line would take many times as long as its bodies. So the
 next run of a long line has *precedence*: it gets the next free slot. Such runs share half of the
-slots, so that other tasks keep the rest.
+slots, so that other tasks keep the rest. So in a pool with one slot, no run has precedence.
 
-A *leading* line is much longer than most, so it decides when all work is done. It does not wait for
-shorter lines, and may leave a slot idle for a moment: on deck, or between two of its runs. Among
-many lines of one length that would be a waste, because then it is the slots that are scarce.
+A *leading* line has over a third of the parked runs of all lines that move, so it decides when the
+work is done. If other lines have that half, it takes one slot more, such as the second of three. It
+may also leave a slot idle for a moment: on deck, or between two of its runs. Among many lines of
+one length that would be a waste, because then it is the slots that are scarce.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 
 from .runs import TrackedRun, TrackedRuns
 
-#: A line only competes with those that have had one of so many last wake-ups. A lock that is paused
+#: A line counts as moving if its lock is among the last so many hand-overs. A lock that is paused
 #: or held for long needs no slot, however many runs wait for it.
 RECENT_WAKEUPS = 32
-#: Seconds. A run that has given way then waits about a second in its slot. Behind a slower run than
-#: this, it would wait in vain, and be requeued behind later calls.
+#: Seconds. If a run gives way and later gets a slot, it waits there for about a second. Behind a
+#: holder that is slower than this, it would be requeued, and lose its place to later calls.
 SLOW_RUN = 0.9
-#: Seconds for which a free lock waits for a slot at most, to prevent that.
+#: So in a slow line, the free lock waits until its heir has a slot: for so many seconds at most.
 LONGEST_GRACE = 15.0
 
 
@@ -52,8 +54,8 @@ class Precedence:
         taken = len(self.runs) + sum(last.key != run.key for last in self.kept)
         if taken < half:
             return True
-        # A leading line may take one slot more, but never the last. That ends by itself, because
-        # a shorter line then gets no slot for its next run, and a leading one no second slot.
+        # A leading line may take one slot more, but never the last. A shorter line then loses its
+        # precedence at its next run. Beside another leading line, it gets no second slot that way.
         if taken > half or taken + 1 >= slots or not self.is_leading(run.key):
             return False
         has_no_slot = all(other.key != run.key for other in self.runs)
@@ -64,8 +66,8 @@ class Precedence:
         """The first run of a lock that waits its turn for a slot. No later one may pass it."""
         return next((run for run in self._unstarted(key) if run not in self.runs), None)
 
-    def _unstarted(self, key: str) -> list[TrackedRun]:
-        return [run for run in self._tracked.in_pool.get(key, ()) if run.started_at is None]
+    def _unstarted(self, key: str) -> Iterator[TrackedRun]:
+        return (run for run in self._tracked.in_pool.get(key, ()) if run.started_at is None)
 
     def is_leading(self, key: str) -> bool:
         """Whether this line has over a third of the runs of all lines that move."""
@@ -84,7 +86,7 @@ class Precedence:
 
     def keep_slot(self, run: TrackedRun) -> bool:
         """Keep the slot of a run that has just ended, if its line needs it. False if not."""
-        if run.started_at is None or self._unstarted(run.key) or not self.is_leading(run.key):
+        if run.started_at is None or any(self._unstarted(run.key)) or not self.is_leading(run.key):
             return False
         self.runs.remove(run)
         self.kept.add(run)
@@ -96,8 +98,13 @@ class Precedence:
         self.kept.discard(run)
 
     def note_hand_over(self, key: str, heir: str) -> None:
-        """A lock or seat has gone to this owner token. A whole lock's last holder is done now."""
+        """A lock or seat has gone to the run with this owner token, or with "" to another worker.
+
+        A whole lock's last holder is about to leave its slot, so it loses its precedence now. But
+        not if the holder before it has yet to leave, or slow endings could fill all slots.
+        """
         self._moving.append(key)
-        for run in self._tracked.in_pool.get(key, ()):
-            if run.started_at is not None and run.owner_token != heir and not run.may_overlap:
-                self.runs.discard(run)
+        started = (run for run in self._tracked.in_pool.get(key, ()) if run.started_at is not None)
+        done = [run for run in started if run.owner_token != heir and not run.may_overlap]
+        if len(done) == 1:
+            self.runs.discard(done[0])
