@@ -245,6 +245,21 @@ def a_long_line_keeps_its_seats_busy_beside_other_tasks(fleet):
     assert time_taken(fleet, calls) < 1.35 * sum(call.seconds for call in calls) / limit
 
 
+def a_line_with_seats_on_busy_workers_keeps_its_order(fleet):
+    fleet.add_worker(4)
+    fleet.add_worker(4)
+    fleet.pause(0)
+    calls = fleet.publish(100, 0.1, limit=3)
+    fleet.run(1.5)
+    fleet.resume()
+    fleet.run(0.2)
+    fleet.publish(300, 0.3, lock=None)
+
+    time_taken(fleet, calls)
+
+    assert places_lost(fleet, calls) <= 25
+
+
 def two_long_lines_both_keep_their_locks_busy(fleet):
     fleet.add_worker(4)
     fleet.pause(0, 1)
@@ -330,6 +345,7 @@ ON_EACH_BROKER = [
     *ON_BUSY_WORKERS,
     a_long_line_keeps_its_seats_busy_beside_other_tasks,
     a_slow_line_on_busy_workers_keeps_its_order,
+    a_line_with_seats_on_busy_workers_keeps_its_order,
     a_long_line_starts_in_order_and_leaves_its_lock_no_idle_time,
     no_seat_is_idle_beside_a_waiting_run_with_a_slot,
     a_run_on_a_busy_worker_is_not_starved_by_a_stream_on_another,
