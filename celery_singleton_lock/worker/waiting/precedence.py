@@ -3,10 +3,10 @@
 The runs of a lock start one after the other. If each of them had to queue for a slot, the lock
 would be idle for most of the time, and its line would take many times as long as its bodies. So the
 next run of a long line has *precedence*: it gets the next free slot. Such runs share half of the
-slots, so that other tasks keep the rest. So in a pool with one slot, no run has precedence.
+slots, so that other tasks keep the rest. In a pool with one slot, no run has precedence.
 
 A *leading* line has over a third of the parked runs of all lines that move, so it decides when the
-work is done. If other lines have that half, it takes one slot more, such as the second of three. It
+work is done. If that half is taken, it gets one slot more, such as the second of three. It
 may also leave a slot idle for a moment: on deck, or between two of its runs. Among many lines of
 one length that would be a waste, because then it is the slots that are scarce.
 """
