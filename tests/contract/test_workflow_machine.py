@@ -43,8 +43,8 @@ MUTANTS = {
     ),
     "a late step ignores a pause": (" or find_pause() then", " then", "a paused lock"),
     "a late step ignores the limit": (
-        '"guard" and seats().has_room(limit, 1))\n  end\n  return entry',
-        '"guard")\n  end\n  return entry',
+        '"guard" and seats().has_room(limit, 1))\n  end\n  local last',
+        '"guard")\n  end\n  local last',
         "overlap|waits for a free",
     ),
     "a step of a stopped workflow starts": (
