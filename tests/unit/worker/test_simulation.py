@@ -56,8 +56,7 @@ def no_seat_is_idle_beside_a_waiting_run_with_a_slot(fleet):
 
     fleet.run_to_the_end()
 
-    # Seats may wait at one full worker after the other, but never for a heartbeat or a body.
-    assert fleet.longest_idle < 7 * AT_ONCE
+    assert fleet.longest_idle < 3 * AT_ONCE
 
 
 def a_run_on_a_busy_worker_is_not_starved_by_a_stream_on_another(fleet):
