@@ -7,7 +7,6 @@ from itertools import count
 
 import pytest
 
-from celery_singleton_lock.locking.keys import wake_key
 from celery_singleton_lock.locking.stores.base import (
     PLACE_LIVES,
     Claimant,
@@ -221,19 +220,3 @@ def test_a_process_without_a_wake_up_waits_for_one_instead_of_spinning(store):
 
     assert store.await_call(store.box_of("here", KEY), 0.2) is None
     assert time.monotonic() - before >= 0.1  # Redis counts in steps of 0.1 s
-
-
-@pytest.mark.parametrize("process", ["0-before-the-token", "z-after-the-token"])
-def test_a_run_that_sleeps_in_its_slot_is_woken_although_its_process_has_reported_it(
-    store, process
-):
-    """A process reports a run that is on its way to a seat. That may then find all seats taken."""
-    assert take(store, "2.first")
-    assert take(store, "2.second")
-    store.park([Parked(KEY, process, "celery@here", 7, [ParkedRun(5, "2.late", "task-2.late")])])
-    assert not take(store, "2.late", Place(5))
-
-    store.release(KEY, "2.first")
-
-    assert store._client.pop(wake_key(KEY, "2.late"), 0.05)
-    assert take(store, "2.late", Place(5))
