@@ -227,7 +227,8 @@ def play_queued_and_running(fleet, history, label, server):
     second = send(fleet, "one_ahead", label)
     third = send(fleet, "one_ahead", label)
     assert (second.is_duplicate, third.is_duplicate, third.id) == (False, True, second.id)
-    wait_for_waiting(fleet, second)
+    if broker_of(fleet) is not FIFO:  # there, the running call's message blocks its group
+        wait_for_waiting(fleet, second)
     open_gate(label)
     return [first, second]
 
