@@ -26,7 +26,13 @@ from support.apps.worker_app import (
     run_in_line_late,
 )
 from support.tasks import sqs_tasks
-from support.tasks.sqs_tasks import describe_message, fail_at_gate, hold_one_of_six, leave_to_sqs
+from support.tasks.sqs_tasks import (
+    describe_message,
+    fail_at_gate,
+    hold_one_of_six,
+    leave_to_sqs,
+    skip_late,
+)
 from support.waiting import DEADLINE, wait_until
 
 EXTEND = "ChangeMessageVisibilityBatch"
@@ -161,17 +167,17 @@ def test_the_last_poll_of_a_stopping_worker_does_not_get_what_it_hands_back(
 
 def test_a_redelivered_run_waits_for_its_lock_and_a_new_one_is_skipped(start, history, label):
     worker, send = start(label)
-    result = send(hold_late, label)
+    result = send(skip_late, label)
     (first,) = history.wait_for_starts(label)
 
     # The worker stands still, so that the message cannot come again before the lock is taken.
     worker.kill("SIGSTOP")
     os.kill(first.pid, signal.SIGKILL)
-    lock = hold_late.lock(label)
-    Locks(hold_late.app).force_release(lock.key, hold_late.holder(label))
+    lock = skip_late.lock(label)
+    Locks(skip_late.app).force_release(lock.key, skip_late.holder(label))
     with lock:
         worker.kill("SIGCONT")
-        new = send(hold_late, label)
+        new = send(skip_late, label)
         worker.wait_for_log(f"[{new.id}] skipped")
         wait_until(
             lambda: re.search(rf"{result.id}. (skipped|was requeued:)", worker.logs()),

@@ -143,13 +143,16 @@ def test_a_workflow_has_its_lock_until_its_last_step_has_ended(
 
 
 @pytest.mark.parametrize(
-    ("task", "error"),
-    [(worker_app.run_or_fail, "LockHeldError"), (worker_app.hold, "DuplicateTaskError")],
+    ("task", "args", "error"),
+    [
+        (worker_app.run_or_fail, (), "LockHeldError"),
+        (worker_app.stream_skip, (0,), "DuplicateTaskError"),
+    ],
     ids=["fail", "skip"],
 )
-def test_a_duplicate_ends_with_its_error(fleet, history, label, task, error):
-    with task.lock(label):
-        assert outcome(*fleet.send(task, label)) == error
+def test_a_duplicate_ends_with_its_error(fleet, history, label, task, args, error):
+    with task.lock(label, *args):
+        assert outcome(*fleet.send(task, label, *args)) == error
 
     assert not history.runs(label)
 

@@ -31,6 +31,14 @@ def hold_without_result(self, label):
         _wait_at_gate(label)
 
 
+@by_label(on_conflict="skip", acks_late=True, reject_on_worker_lost=True)
+def skip_late(self, label):
+    """A new call is skipped whoever has the lock, even a manual lock."""
+    with _recorded(self, label):
+        _wait_at_gate(label)
+    return label
+
+
 @waiting(lock_limit=6)
 def hold_one_of_six(self, label):
     """Its lock has room for more runs than a worker has slots."""
