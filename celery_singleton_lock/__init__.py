@@ -11,7 +11,9 @@
         ...
 """
 
-from . import compatibility as _compatibility  # noqa: F401 -- first, to explain a failing import
+from .celery_glue import required_names as _names  # noqa: F401 -- first, to explain a failing import
+
+# isort: split
 from . import features as _features  # noqa: F401 -- registers them with the core
 from .app.context import outside_workflow
 from .callers.results import DuplicateTaskError, SingletonEagerResult, SingletonResult

@@ -15,9 +15,9 @@ from celery import current_app
 from django.apps import AppConfig
 from django.core import checks
 
-from .compatibility import explain, missing
+from .celery_glue.internals import django_fixups
+from .celery_glue.required_names import explain, missing
 from .errors import ConfigurationError
-from .internals import django_fixups
 from .options.parsing import errors_deferred
 
 __all__ = ["SingletonConfig"]

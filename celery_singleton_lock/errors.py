@@ -19,8 +19,8 @@ from dataclasses import asdict, dataclass, field
 from datetime import datetime, timezone
 from typing import Any
 
-from .escaping import LONGEST_TEXT, escape, shorten
-from .phrases import STARTED_AT, SUCCEEDED_AS, TASK_ON_WORKER
+from .text.escaping import LONGEST_TEXT, escape, shorten
+from .text.phrases import STARTED_AT, SUCCEEDED_AS, TASK_ON_WORKER
 
 __all__ = [
     "ConfigurationError",

@@ -29,15 +29,16 @@ from prometheus_client.registry import Collector
 from .app.locks import AppLocks
 from .app.schedules import beat_intervals
 from .app.this_worker import call_in_spawned_children
-from .escaping import escape, get_logger, shorten
 from .inspection import Locks
 from .inspection.snapshots import LockSnapshot, with_limits, with_seats
 from .locking.keys import lock_name_of
 from .locking.stores.terms import UNLIMITED
-from .mutexes import new_mutex
 from .options.lock_options import is_enabled
 from .options.policies import POLICIES
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
+from .text.escaping import escape, shorten
+from .text.loggers import get_logger
+from .thread_safety.mutexes import new_mutex
 
 __all__ = ["count_locks", "watch_locks"]
 
@@ -165,7 +166,7 @@ def _start_at_zero(sender: Any, **_: Any) -> None:
     Prometheus's rate() and increase() ignore the first value of a series. Without a 0 to start
     from, they would miss a task's first conflict, wait or lost lock after each restart.
     """
-    from .worker.startup_warnings import tasks_that_lock  # only workers need it
+    from .app.locked_tasks import tasks_that_lock  # only workers need it
 
     names = [_label(task.name) for task in tasks_that_lock(sender.app)]
     # A policy that waits for the holder's result reports its own name as the outcome.

@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable
 
 from ..errors import StoreError
-from ..escaping import get_logger
 from ..locking.stores.refusals import Refusals
-from ..mutexes import SignalSafeEvent, new_mutex
+from ..text.loggers import get_logger
+from ..thread_safety.mutexes import SignalSafeEvent, new_mutex
 
 logger = get_logger(__name__)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ..escaping import get_logger
+from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
 

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from celery.utils.dispatch import Signal
 
 from ..errors import Holder
-from ..escaping import get_logger
 from ..options.lock_options import LockOptions
 from ..signals import LockEvent
+from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
 

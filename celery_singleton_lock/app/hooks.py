@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from ..state import StateKey
+from ..celery_glue.state import StateKey
 
 #: Always ``BaseRequest`` of ``worker/``, which lies above this folder.
 Request = TypeVar("Request")

@@ -11,7 +11,7 @@ from typing import Any
 
 from celery.signals import task_postrun
 
-from ..internals import live_receivers
+from ..celery_glue.internals import live_receivers
 
 _OURS = __name__.partition(".")[0]
 #: Celery's own receiver only closes Django's connections.

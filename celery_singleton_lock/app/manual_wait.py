@@ -12,14 +12,14 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from ..celery_glue.state import StateKey
 from ..errors import Holder, StoreError
 from ..locking.store_lease import HEARTBEAT_INTERVAL, StoreLease
 from ..locking.stores.base import Place
 from ..locking.threads import Threads, to_the_end
-from ..mutexes import new_mutex
 from ..options.lock_options import LockOptions, longest_wait
 from ..signals import lock_refused
-from ..state import StateKey
+from ..thread_safety.mutexes import new_mutex
 from .events import AT_MANUAL_LOCK, emit
 from .hooks import LockKeys
 from .locks import CACHED_LOCKS, AppLocks

@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Any
 
 from ..callers.result_backend import is_finished, result_readers
-from ..escaping import get_logger
 from ..locking.stores.base import Acquisition
 from ..options.lock_options import LockOptions
+from ..text.loggers import get_logger
 from .events import log_fields
 from .locks import AppLocks
 

@@ -9,9 +9,9 @@ from itertools import count
 from typing import Any
 from zlib import crc32
 
+from ..celery_glue.state import StateKey
 from ..locking.keys import BUCKETS
 from ..locking.stores.terms import secret_in
-from ..state import StateKey
 
 
 class Status(ctypes.Structure):

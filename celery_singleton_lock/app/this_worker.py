@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..state import StateKey
+from ..celery_glue.state import StateKey
 
 
 @dataclass

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ..internals import is_of_test_case
+from ..celery_glue.internals import is_of_test_case
 
 #: The attribute of a connection that has what to call when its transaction ends.
 _PENDING = "singleton_pending"

@@ -38,7 +38,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from ..errors import LeaseLostError
-from ..mutexes import new_mutex
+from ..thread_safety.mutexes import new_mutex
 from .coroutines import module_name
 from .work import WAIT_NAMES, Wait, Work, find_wait
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from celery.utils.functional import maybe_list
 
-from ..escaping import get_logger
+from ..text.loggers import get_logger
 from .run import Run
 
 logger = get_logger(__name__)

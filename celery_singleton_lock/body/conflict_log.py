@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from ..app.events import LONG_WAIT, emit, warn_of_deadlock
 from ..errors import Holder
-from ..escaping import escape, get_logger, shorten, task_id_str
 from ..messages.headers import AFTER
 from ..options.policies import Conflict, Outcome, Policy, Skip
 from ..signals import lock_refused
+from ..text.escaping import escape, shorten, task_id_str
+from ..text.loggers import get_logger
 from .run import Run
 
 logger = get_logger(__name__)

@@ -17,15 +17,20 @@ from celery import Task
 
 from ..app.context import calling_directly, request_without_stack
 from ..app.locks import AppLocks
+from ..celery_glue.internals import (
+    calling_request,
+    is_called_as_errback,
+    is_in_test_runner,
+    without_autoretry,
+)
+from ..celery_glue.state import StateKey
 from ..errors import ConfigurationError, KeyDerivationError, StoreError
-from ..internals import calling_request, is_called_as_errback, is_in_test_runner, without_autoretry
 from ..locking.lease import Lease
 from ..locking.stores import tidied
 from ..manual_lock import Lock
 from ..options.lock_options import LONGEST, LockOptions, own_setting
 from ..options.sharing import is_lock_of_workflow
 from ..publishing.calls import arguments_as_sent, check_arguments
-from ..state import StateKey
 from .run import Run
 
 #: The tasks of Celery that call another one for each item. ``chunks`` sends the second.

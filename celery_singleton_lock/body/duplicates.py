@@ -20,8 +20,8 @@ from functools import partial
 from typing import NamedTuple
 
 from ..callers.result_backend import result_readers
+from ..celery_glue.internals import eager_next_steps
 from ..errors import Holder
-from ..internals import eager_next_steps
 from ..locking.keys import lock_of_call
 from ..locking.stores.base import Acquisition, Reservation
 from ..locking.stores.calls import QueuedCall

@@ -10,9 +10,9 @@ import time
 from typing import NamedTuple
 
 from ..callers.result_backend import has_body_ended, is_finished
+from ..celery_glue.state import StateKey
 from ..errors import Holder
 from ..locking.stores.base import Acquisition
-from ..state import StateKey
 from .run import Run
 from .store_access import is_with_itself
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ..escaping import get_logger
 from ..locking.keys import is_reservation_of
 from ..messages.headers import read_callers_key, read_reserved_key
+from ..text.loggers import get_logger
 from .run import Run
 
 logger = get_logger(__name__)

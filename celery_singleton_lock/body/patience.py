@@ -16,9 +16,9 @@ from kombu.exceptions import EncodeError, OperationalError
 from ..app.locks import AppLocks
 from ..app.overdue import time_limits
 from ..callers.databases import reopen_dropped_connections
+from ..celery_glue.state import StateKey
 from ..errors import LeaseLostError
 from ..locking.polling import Poller
-from ..state import StateKey
 from .abort import Abort
 from .run import Run
 

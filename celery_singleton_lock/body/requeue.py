@@ -14,7 +14,6 @@ from celery.exceptions import Reject
 from ..callers.outcomes import store_skipped
 from ..callers.results import DuplicateTaskError, RedeliverLocally, Requeued, Skipped
 from ..errors import LockHeldError, SingletonError
-from ..escaping import get_logger
 from ..messages.headers import PINNED_KEY, Waiting
 from ..messages.reprs import arguments_for_log
 from ..messages.requeueing import (
@@ -25,6 +24,7 @@ from ..messages.requeueing import (
     next_message_headers,
     send,
 )
+from ..text.loggers import get_logger
 from .run import Run
 
 logger = get_logger(__name__)

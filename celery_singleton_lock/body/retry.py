@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 from ..errors import KeyDerivationError, StoreError
-from ..escaping import get_logger
 from ..locking.keys import key_digest
 from ..locking.store_lease import StoreLease
 from ..messages.headers import (
@@ -25,6 +24,7 @@ from ..publishing.calls import Call, make_call
 from ..publishing.in_tests import reserves_in_test
 from ..publishing.reservations import cancel_keys, reservation_headers
 from ..publishing.unsent import if_failed, if_held_back
+from ..text.loggers import get_logger
 from .run import Run
 
 logger = get_logger(__name__)

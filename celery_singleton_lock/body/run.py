@@ -24,7 +24,6 @@ from ..app.locks import AppLocks, Hold
 from ..callers import result_backend
 from ..callers.results import Requeued
 from ..errors import Holder, StoreError
-from ..escaping import get_logger, task_id_str
 from ..locking.lease import Lease
 from ..locking.store_lease import StoreLease
 from ..locking.stores.base import Claimant, LockRequest, Window
@@ -44,6 +43,8 @@ from ..messages.headers import (
 from ..messages.window import record_success
 from ..options.lock_options import LockOptions, ignores_result
 from ..options.policies import requeue_delay
+from ..text.escaping import task_id_str
+from ..text.loggers import get_logger
 from .abort import Abort
 from .work import Work
 

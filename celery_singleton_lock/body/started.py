@@ -12,7 +12,7 @@ from typing import Any
 
 from celery import states
 
-from ..internals import is_asked_by_tracer
+from ..celery_glue.internals import is_asked_by_tracer
 from ..options.lock_options import ignores_result
 
 

@@ -15,7 +15,7 @@ from celery.exceptions import Ignore
 
 from ..app.context import RUN
 from ..callers.results import OwnIgnore
-from ..internals import traced_outcome
+from ..celery_glue.internals import traced_outcome
 from .run import Run
 
 

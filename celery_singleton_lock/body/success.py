@@ -23,8 +23,8 @@ from kombu.exceptions import EncodeError
 
 from ..app.context import RUN
 from ..callers.outcomes import fail_unsent_steps
-from ..escaping import get_logger
-from ..internals import is_asked_by_tracer
+from ..celery_glue.internals import is_asked_by_tracer
+from ..text.loggers import get_logger
 from .patience import (
     BackendHangsError,
     deadline,

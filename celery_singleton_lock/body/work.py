@@ -33,8 +33,8 @@ from celery import current_task
 from ..app.context import RUN
 from ..callers.results import Interrupted
 from ..errors import LeaseLostError
-from ..escaping import get_logger
 from ..locking.store_lease import StoreLease
+from ..text.loggers import get_logger
 from .coroutines import PAUSE, Coroutines, instances, module_name
 
 logger = get_logger(__name__)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from ..escaping import get_logger
+from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
 

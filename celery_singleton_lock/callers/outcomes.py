@@ -13,7 +13,7 @@ from celery.exceptions import ChordError, TaskRevokedError
 from celery.utils.functional import maybe_list
 from celery.utils.saferepr import saferepr
 
-from ..escaping import get_logger
+from ..text.loggers import get_logger
 from .result_backend import stored_state
 from .results import Answered, DuplicateTaskError, Skipped
 

@@ -12,7 +12,7 @@ from celery import states
 from celery.app import backends
 from celery.backends.base import DisabledBackend
 
-from ..escaping import get_logger
+from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
 

@@ -9,10 +9,10 @@ from celery import VERSION, states
 from celery.exceptions import Ignore, TaskRevokedError
 from celery.result import AsyncResult, EagerResult
 
+from ..celery_glue.internals import is_of_package, wake_with_others
+from ..celery_glue.static_types import CeleryEagerResult, CeleryResult
 from ..errors import Holder, LeaseLostError, LockHeldError
-from ..escaping import get_logger
-from ..hints import CeleryEagerResult, CeleryResult
-from ..internals import is_of_package, wake_with_others
+from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
 

@@ -13,9 +13,9 @@ from celery.platforms import EX_UNAVAILABLE
 
 from ..app.locks import AppLocks
 from ..errors import ConfigurationError, StoreError
-from ..escaping import LONGEST_TEXT, shorten
 from ..inspection.layout import escaped, with_details
 from ..options.names import add_namespace
+from ..text.escaping import LONGEST_TEXT, shorten
 from ..worker.remote_command import may_use_broker, why_no_remote_control
 from .output import NOT_CHECKED, confirm
 

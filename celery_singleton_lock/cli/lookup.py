@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
+from ..app.locked_tasks import tasks_that_lock
 from ..app.task_pauses import TaskPauses
 from ..errors import Holder
-from ..escaping import escape, shorten, strip_quotes
 from ..inspection import Locks
 from ..inspection.calls import call_entries
 from ..inspection.descriptions import (
@@ -36,7 +36,7 @@ from ..locking.keys import (
     wildcard_key,
 )
 from ..locking.stores.base import LockStatus
-from ..worker.startup_warnings import tasks_that_lock
+from ..text.escaping import escape, shorten, strip_quotes
 from .common import command_error
 from .parsing import names_like, parse_task_ids
 

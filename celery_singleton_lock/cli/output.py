@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from ..escaping import escape, shorten
 from ..inspection.layout import escaped, in_one_line
+from ..text.escaping import escape, shorten
 
 #: Where a command's context, and its JSON, have what it could not check.
 NOT_CHECKED = "not_checked"

@@ -17,9 +17,9 @@ from uuid import UUID
 
 import click
 
-from ..escaping import short_repr, shorten, strip_quotes
 from ..inspection.why.task_ids import task_ids
 from ..options.limits import LONGEST, read_duration
+from ..text.escaping import short_repr, shorten, strip_quotes
 
 _CURLY = str.maketrans("\u2018\u2019\u201c\u201d", "''\"\"")
 #: The ``order.sku=`` in a call.

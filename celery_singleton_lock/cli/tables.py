@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import click
 
-from ..escaping import escape
+from ..text.escaping import escape
 
 #: Characters between two columns.
 GAP = 2

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import click
 from click.core import ParameterSource
 
+from ..app.locked_tasks import tasks_that_lock
 from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError, KeyDerivationError
-from ..escaping import escape, shorten
 from ..inspection import Locks
 from ..inspection.calls import queued_calls
 from ..inspection.descriptions import describe_ownership, short
@@ -20,7 +20,7 @@ from ..inspection.layout import lines, plural, remedy, singleton_command, with_d
 from ..inspection.snapshots import LockSnapshot, lock_snapshot
 from ..locking.keys import is_queued_key, is_wildcard, lock_name_of
 from ..manual_lock import Lock, lock
-from ..worker.startup_warnings import tasks_that_lock
+from ..text.escaping import escape, shorten
 from .lookup import key_or_wildcard, matching_names, only_lock_name
 from .output import echo_guess
 from .parsing import (

@@ -9,7 +9,6 @@ from typing import Any
 import click
 
 from ..app.task_pauses import TaskPause, is_of_task
-from ..escaping import shorten, strip_quotes
 from ..inspection import Locks
 from ..inspection.calls import first_queued_calls
 from ..inspection.descriptions import (
@@ -31,6 +30,7 @@ from ..inspection.why.search import Search
 from ..inspection.why.wanted import WantedRun
 from ..locking.keys import is_wildcard, lock_name_of
 from ..locking.stores.base import LockStatus
+from ..text.escaping import shorten, strip_quotes
 from .common import EXIT_FAILURE, Subcommand, as_json, timeout
 from .lookup import describe_several, find_lock_name, match_locks, matching_names
 from .output import echo, echo_guess, echo_json

@@ -24,9 +24,9 @@ from django.views.decorators.http import require_safe
 from ..app.commands import APP_NAME
 from ..apps import import_tasks
 from ..errors import ConfigurationError, StoreError
-from ..escaping import escape, shorten
 from ..inspection.descriptions import short
 from ..options.names import add_namespace
+from ..text.escaping import escape, shorten
 from .models import Lock
 
 __all__ = ["LockAdmin"]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..app.task_pauses import is_of_task
-from ..escaping import shorten
 from ..inspection.descriptions import amount, holder_name, short
 from ..inspection.layout import EscapedLines, suggest
 from ..inspection.snapshots import LockSnapshot
 from ..locking.keys import is_wildcard, lock_name_of
+from ..text.escaping import shorten
 
 
 def for_task(task_id: str) -> EscapedLines:

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple, TypeVar
 from celery.exceptions import CeleryCommandException
 from django.db import connections
 
+from ..app.locked_tasks import tasks_that_lock
 from ..app.locks import AppLocks
 from ..errors import ConfigurationError
-from ..escaping import escape, shorten, strip_quotes
 from ..inspection import Locks
 from ..inspection.calls import first_queued_calls, queued_calls
 from ..inspection.descriptions import (
@@ -51,9 +51,9 @@ from ..inspection.why.task_ids import task_ids
 from ..inspection.why.wanted import WantedRun
 from ..locking.keys import is_queued_key, is_wildcard, lock_of_call, lock_told_by
 from ..options.names import add_namespace
+from ..text.escaping import escape, shorten, strip_quotes
 from ..worker.brokers.access import has_broker, is_broker_spared, spare_broker
 from ..worker.remote_command import why_no_remote_control
-from ..worker.startup_warnings import tasks_that_lock
 from . import commands
 
 T = TypeVar("T")

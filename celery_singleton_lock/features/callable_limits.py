@@ -16,7 +16,6 @@ from celery import current_task
 from ..body.run import Run, RunHooks
 from ..callers.outcomes import fail_downstream
 from ..errors import ConfigurationError
-from ..escaping import get_logger
 from ..locking.stores.base import LockRequest
 from ..locking.stores.terms import Terms, secret_in
 from ..messages.headers import TERMS, read_terms
@@ -27,6 +26,7 @@ from ..options.registry import Feature
 from ..options.signatures import check_takes_arguments, first_name
 from ..publishing.calls import Call
 from ..publishing.publish import PublishHooks
+from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
 

@@ -35,11 +35,11 @@ from ..body.store_access import call_store
 from ..callers.outcomes import fail_downstream
 from ..callers.result_backend import StoredOutcome, result_readers, stored_outcome
 from ..errors import LockHeldError
-from ..escaping import get_logger
 from ..locking.keys import sibling_key
 from ..locking.stores.base import LockRequest
 from ..options.policies import Conflict, Outcome, Policy, Requeue, requeue_delay
 from ..options.registry import Feature
+from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
 

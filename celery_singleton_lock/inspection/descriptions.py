@@ -10,11 +10,11 @@ from typing import Any
 
 from ..app.task_pauses import TaskPause
 from ..errors import Holder
-from ..escaping import escape, shorten
 from ..locking.keys import is_queued_key, lock_name_of, name_and_digest
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import UNLIMITED, Rate
 from ..locking.stores.workflows import Step, WorkflowStatus
+from ..text.escaping import escape, shorten
 from .layout import plural, suggest, with_details
 from .snapshots import LockSnapshot
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from ..app.commands import celery_command
-from ..escaping import escape
+from ..text.escaping import escape
 
 INDENT = "  "
 

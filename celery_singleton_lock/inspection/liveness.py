@@ -9,12 +9,12 @@ from typing import Any
 
 from celery.exceptions import CeleryCommandException
 
+from ..app.locked_tasks import tasks_that_lock
 from ..errors import Holder
 from ..locking.keys import lock_name_of, name_and_digest
 from ..locking.stores.workflows import WorkflowStatus
 from ..options.parsing import named_lock_options
 from ..worker.remote_command import why_no_remote_control
-from ..worker.startup_warnings import tasks_that_lock
 from . import Locks
 from .descriptions import as_data, describe_steps, span
 from .layout import lines

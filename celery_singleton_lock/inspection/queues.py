@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from kombu.utils.encoding import bytes_to_str
 
-from ..internals import broker_prefix, priority_lists
+from ..celery_glue.internals import broker_prefix, priority_lists
 from ..messages.broker import redis_client
 from ..worker.backlog.redis import Redis
 from ..worker.brokers.access import known_queues

@@ -14,7 +14,7 @@ from celery.platforms import EX_UNAVAILABLE
 from kombu.exceptions import OperationalError
 
 from ..errors import Holder
-from ..escaping import escape
+from ..text.escaping import escape
 from ..worker.remote_command import broadcast, may_use_broker, why_no_remote_control
 
 T = TypeVar("T")

@@ -16,8 +16,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from ..escaping import get_logger
-from ..mutexes import new_mutex
+from ..text.loggers import get_logger
+from ..thread_safety.mutexes import new_mutex
 
 logger = get_logger(__name__)
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from ..internals import PUT, wrapped
+from ..celery_glue.internals import PUT, wrapped
 
 
 def is_untested(connection: Any) -> bool:

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from kombu.common import Broadcast
 
-from ..internals import consumer_tags
-from ..state import StateKey
+from ..celery_glue.internals import consumer_tags
+from ..celery_glue.state import StateKey
 from .broker import delivery_limit, has_one_active_consumer
 from .other_brokers import can_address_one_queue
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from celery.app.annotations import resolve_all
 
-from ..internals import is_of_package, is_set_by_user
+from ..celery_glue.internals import is_of_package, is_set_by_user
 from .lock_options import LockOptions, is_enabled
 
 #: How often a call starts at most with these defaults. It may be what kills its process.

@@ -8,8 +8,9 @@ from functools import lru_cache
 from typing import Any
 
 from ..errors import ConfigurationError
-from ..escaping import as_choice, get_logger, short_repr, strip_quotes
 from ..locking.stores.terms import MOST_STARTS, UNLIMITED, Rate
+from ..text.escaping import as_choice, short_repr, strip_quotes
+from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from ..celery_glue.state import StateKey
 from ..errors import ConfigurationError
-from ..escaping import shorten
-from ..state import StateKey
+from ..text.escaping import shorten
 from .lock_options import LockOptions
 
 #: Of an app: lock name → task name → the options of that task.

@@ -9,8 +9,8 @@ from functools import partialmethod
 from typing import Any
 
 from ..errors import ConfigurationError
-from ..escaping import get_logger
 from ..locking.binding import Parameters
+from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
 

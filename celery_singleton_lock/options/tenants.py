@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from ..celery_glue.internals import is_of_package
 from ..errors import ConfigurationError
-from ..internals import is_of_package
 from .lock_options import LockOptions
 from .names import DEDUPLICATING_SCOPES, declared_option, setting_name
 

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from ..escaping import short_repr, strip_quotes
+from ..text.escaping import short_repr, strip_quotes
 from .lock_options import own_setting
 from .names import declared_option, setting_name
 

@@ -16,9 +16,9 @@ from collections import deque
 from typing import Any
 
 from ..callers.result_backend import has_body_ended, result_readers
-from ..internals import watch_ready_results
+from ..celery_glue.internals import watch_ready_results
+from ..celery_glue.state import StateKey
 from ..locking.stores.base import Reservation
-from ..state import StateKey
 
 #: Seconds after which a process asks the result backend again.
 READ_AGAIN_AFTER = 1.0

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from ..callers.results import SingletonEagerResult
+from ..celery_glue.state import StateKey
 from ..options.lock_options import LockOptions
-from ..state import StateKey
 
 
 class PutsCallsOff(Protocol):

@@ -19,10 +19,11 @@ from kombu.exceptions import OperationalError
 from kombu.utils.functional import retry_over_time
 
 from ..callers.result_backend import result_readers
-from ..escaping import get_logger, task_id_str
-from ..internals import is_of_package, mentions
+from ..celery_glue.internals import is_of_package, mentions
+from ..celery_glue.state import StateKey
 from ..options.lock_options import setting
-from ..state import StateKey
+from ..text.escaping import task_id_str
+from ..text.loggers import get_logger
 from .in_tests import TIMETABLE
 
 logger = get_logger(__name__)

@@ -13,9 +13,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from ..app.locks import AppLocks
-from ..escaping import get_logger, task_id_str
-from ..forks import without_forks
-from ..internals import is_sent_to_child, pool_result, request_context
+from ..celery_glue.internals import is_sent_to_child, pool_result, request_context
 from ..locking.keys import is_reservation_of
 from ..locking.stores.base import Claim, Claimant, Mark, Place
 from ..locking.stores.calls import QueuedCall
@@ -28,6 +26,9 @@ from ..messages.headers import (
 )
 from ..messages.window import compared_arguments
 from ..options.lock_options import LockOptions, ignores_result
+from ..text.escaping import task_id_str
+from ..text.loggers import get_logger
+from ..thread_safety.forks import without_forks
 from .reporting import ReportingRequest
 
 logger = get_logger(__name__)

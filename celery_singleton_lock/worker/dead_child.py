@@ -23,14 +23,15 @@ from ..app.events import emit, log_fields
 from ..app.hooks import lock_keys
 from ..app.locks import AppLocks
 from ..callers.databases import reopen_dropped_connections
+from ..celery_glue.internals import kept_in_pool, restart_hard_time_limit
 from ..errors import Holder, StoreError
-from ..escaping import get_logger, task_id_str
-from ..forks import without_forks
-from ..internals import kept_in_pool, restart_hard_time_limit
 from ..messages.copies import done_mark, has_a_copy_succeeded
 from ..messages.window import call_window, record_stored_success
 from ..options.lock_options import is_enabled
 from ..signals import lock_released
+from ..text.escaping import task_id_str
+from ..text.loggers import get_logger
+from ..thread_safety.forks import without_forks
 from .base_request import BaseRequest, options_of
 from .received import running, under_way
 

@@ -21,7 +21,7 @@ from celery.worker import state
 
 from ..app.locks import AppLocks
 from ..callers.results import RedeliverLocally
-from ..internals import restart_time_limits
+from ..celery_glue.internals import restart_time_limits
 from ..locking.stores.base import BRIEF_HOLD
 from ..locking.stores.terms import PLAIN
 from .base_request import BaseRequest

@@ -16,7 +16,7 @@ from typing import Any
 
 from celery import bootsteps
 
-from ..internals import half_read_reports
+from ..celery_glue.internals import half_read_reports
 from ..options.lock_options import is_enabled
 
 #: Seconds for which the worker waits for the rest. A child may have been killed as it wrote.

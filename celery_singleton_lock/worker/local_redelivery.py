@@ -19,10 +19,10 @@ from billiard.exceptions import WorkerLostError
 from celery import bootsteps
 
 from ..app.locks import AppLocks
+from ..celery_glue.state import StateKey
 from ..messages.reprs import arguments_for_log
 from ..messages.requeueing import RequeueError, log_lost_run, send
 from ..options.lock_options import is_enabled
-from ..state import StateKey
 from .base_request import BaseRequest
 from .waiting.parking import MOST_PARKED
 from .waiting.step import ParkingStep

@@ -10,10 +10,10 @@ from celery import bootsteps
 
 from ..app.background import BackgroundJobs
 from ..app.this_worker import THIS_WORKER, call_in_spawned_children
-from ..escaping import get_logger
-from ..forks import without_forks
 from ..options.lock_options import is_enabled
 from ..signals import LockEvent, lease_lost, lock_refused
+from ..text.loggers import get_logger
+from ..thread_safety.forks import without_forks
 
 logger = get_logger(__name__)
 

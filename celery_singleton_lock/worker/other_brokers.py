@@ -22,8 +22,7 @@ from celery.worker import strategy
 from kombu.transport import virtual
 
 from ..app.events import log_fields
-from ..escaping import get_logger, task_id_str
-from ..internals import open_pulls
+from ..celery_glue.internals import open_pulls
 from ..messages.delivery import Delivery, new_message_id, note_queue
 from ..messages.headers import HEADER, Waiting
 from ..messages.other_brokers import is_untested
@@ -31,6 +30,8 @@ from ..messages.reprs import arguments_for_log
 from ..messages.requeueing import RequeueError, send
 from ..messages.routing import source_queue
 from ..options.lock_options import is_enabled
+from ..text.escaping import task_id_str
+from ..text.loggers import get_logger
 from .waiting.step import ParkingStep
 
 logger = get_logger(__name__)

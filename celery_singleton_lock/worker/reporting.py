@@ -14,8 +14,9 @@ from ..app.events import log_fields
 from ..callers.databases import reopen_dropped_connections
 from ..callers.outcomes import DISCARDED
 from ..callers.results import Answered, Skipped
-from ..escaping import get_logger, task_id_str
-from ..internals import request_context
+from ..celery_glue.internals import request_context
+from ..text.escaping import task_id_str
+from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
 

@@ -13,7 +13,7 @@ from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from ..callers.databases import reopen_dropped_connections
-from ..internals import before_request_lookups
+from ..celery_glue.internals import before_request_lookups
 from ..messages.delivery import running_consumer
 from .base_request import BaseRequest
 from .received import all_received, received, show_running_to_celery

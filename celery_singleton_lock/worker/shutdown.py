@@ -11,7 +11,7 @@ from celery import bootsteps
 from celery.worker import state
 
 from ..app.shared_memory import SHARED_MEMORY
-from ..internals import keep_if_sent_to_child
+from ..celery_glue.internals import keep_if_sent_to_child
 from ..options.lock_options import is_enabled
 from .request import SingletonRequest
 

@@ -16,8 +16,8 @@ from celery.signals import worker_process_init
 from ..app.locks import CACHED_LOCKS
 from ..app.shared_memory import SHARED_MEMORY, SharedMemory
 from ..app.this_worker import THIS_WORKER, ThisWorker
-from ..escaping import get_logger
-from ..state import share_state_with_twins
+from ..celery_glue.state import share_state_with_twins
+from ..text.loggers import get_logger
 from .pools import has_child_processes
 
 logger = get_logger(__name__)

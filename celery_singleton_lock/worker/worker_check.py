@@ -13,11 +13,11 @@ from celery.exceptions import CeleryCommandException
 from ..app.commands import app_name
 from ..app.shared_memory import SHARED_MEMORY
 from ..app.this_worker import THIS_WORKER
-from ..compatibility import explain, missing
+from ..celery_glue.required_names import explain, missing
 from ..errors import ConfigurationError, SingletonError
-from ..escaping import get_logger
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import is_enabled
+from ..text.loggers import get_logger
 from .pools import pool_name
 from .spawning import is_spawning, pass_state_to_children
 from .store_check import BrokerWait, check_later, check_now
@@ -81,7 +81,7 @@ def _note_command_line(worker: Any) -> None:
 
 
 def _conditions(worker: Any) -> Iterator[str]:
-    """The conditions of ``compatibility.TABLE`` that hold. Check each before taking the next."""
+    """The conditions of ``required_names.TABLE`` that hold. Check each before taking the next."""
     yield "always"
     if not is_enabled(worker.app):
         return

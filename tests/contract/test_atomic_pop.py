@@ -14,8 +14,8 @@ import redis
 from celery import Celery
 from kombu import Connection, Consumer, Exchange, Queue
 
-from celery_singleton_lock.compatibility import UNRECORDED
-from celery_singleton_lock.internals import ensure_fetch, finish_fetch
+from celery_singleton_lock.celery_glue.internals import ensure_fetch, finish_fetch
+from celery_singleton_lock.celery_glue.required_names import UNRECORDED
 from celery_singleton_lock.worker.backlog import open_broker
 from celery_singleton_lock.worker.brokers import redis_pop
 from support.started.fleets import SentinelFleet

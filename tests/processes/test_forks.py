@@ -10,9 +10,9 @@ import warnings
 
 import pytest
 
-from celery_singleton_lock import forks
-from celery_singleton_lock.escaping import get_logger
-from celery_singleton_lock.mutexes import SignalSafeEvent
+from celery_singleton_lock.text.loggers import get_logger
+from celery_singleton_lock.thread_safety import forks
+from celery_singleton_lock.thread_safety.mutexes import SignalSafeEvent
 from support.waiting import DEADLINE
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system does not fork")

@@ -8,7 +8,8 @@ import pickle
 import pytest
 
 from celery_singleton_lock.errors import Holder
-from celery_singleton_lock.escaping import escape, get_logger
+from celery_singleton_lock.text.escaping import escape
+from celery_singleton_lock.text.loggers import get_logger
 
 #: What somebody may have put into a task id, and how it is shown.
 TEXTS = {

@@ -23,7 +23,14 @@ from celery.worker.request import Request
 from packaging.version import Version
 
 from celery_singleton_lock import SingletonTask
-from celery_singleton_lock.compatibility import CONSUMER, REQUEST, TABLE, TASK, TESTED, missing
+from celery_singleton_lock.celery_glue.required_names import (
+    CONSUMER,
+    REQUEST,
+    TABLE,
+    TASK,
+    TESTED,
+    missing,
+)
 from celery_singleton_lock.features.workflow.request import StepRequest
 from celery_singleton_lock.worker.base_request import BaseRequest
 from celery_singleton_lock.worker.reporting import ReportingRequest

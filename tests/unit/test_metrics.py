@@ -28,10 +28,10 @@ from celery_singleton_lock import (
     prometheus,
 )
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.escaping import shorten
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.locking.stores.limits import rate_limit
 from celery_singleton_lock.locking.stores.terms import Rate
+from celery_singleton_lock.text.escaping import shorten
 from celery_singleton_lock.worker.monitoring import _Sender
 from support.unit.limited_tasks import Runs
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 
-from celery_singleton_lock import state
-from celery_singleton_lock.state import StateKey, share_state_with_twins
+from celery_singleton_lock.celery_glue import state
+from celery_singleton_lock.celery_glue.state import StateKey, share_state_with_twins
 
 NAMES = StateKey(list)
 

@@ -9,7 +9,7 @@ from threading import Timer
 
 import pytest
 
-from celery_singleton_lock.compatibility import UNRECORDED
+from celery_singleton_lock.celery_glue.required_names import UNRECORDED
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from support.apps import worker_app
 from support.tasks import line_tasks

@@ -10,7 +10,6 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from ...app.hooks import LockKeys
-from ...escaping import get_logger
 from ...locking.keys import (
     lock_name_of,
     matches_lock_name,
@@ -21,6 +20,7 @@ from ...locking.stores.terms import secret_in
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow
 from ...messages.headers import has_valid_terms
 from ...options.limits import LONGEST
+from ...text.loggers import get_logger
 
 logger = get_logger(__name__)
 

@@ -11,7 +11,6 @@ from celery import current_task
 from celery.signals import after_task_publish, before_task_publish
 
 from ...errors import SingletonError
-from ...escaping import get_logger, task_id_str
 from ...locking.keys import lock_name_of
 from ...locking.stores.workflows import Workflow, step_name
 from ...messages.delivery import new_message_id
@@ -20,6 +19,8 @@ from ...messages.timing import seconds_until
 from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
 from ...publishing.calls import make_call
+from ...text.escaping import task_id_str
+from ...text.loggers import get_logger
 from .header import CHORD_UNLOCK, HEADER, MOST_NESTED, Sent, choose_keys
 from .members import Member, current_members
 

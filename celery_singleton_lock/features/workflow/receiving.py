@@ -11,8 +11,8 @@ from celery import Task
 from kombu.utils.imports import symbol_by_name
 
 from ...app.locks import AppLocks
-from ...escaping import get_logger
-from ...state import StateKey
+from ...celery_glue.state import StateKey
+from ...text.loggers import get_logger
 from ...worker.received import received
 from ...worker.request_class import combined_request
 from ...worker.waiting.parking import get_parking

@@ -15,13 +15,14 @@ from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 
 from ...app.locks import AppLocks
 from ...callers.outcomes import fail_downstream
-from ...escaping import get_logger, task_id_str
-from ...internals import request_context
+from ...celery_glue.internals import request_context
 from ...locking.stores.base import FOR_DECK, Claim, Mark
 from ...locking.stores.terms import PLAIN
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name
 from ...messages.copies import redelivered_within
 from ...options.lock_options import is_enabled
+from ...text.escaping import task_id_str
+from ...text.loggers import get_logger
 from ...worker.dead_child import is_process_gone, when_gone
 from ...worker.reporting import raised_error
 from ...worker.request import SingletonRequest

@@ -30,14 +30,15 @@ from ...callers.results import (
     end_succeeded_copy,
 )
 from ...errors import Holder, LeaseLostError, LockHeldError, StoreError
-from ...escaping import get_logger, shorten, task_id_str
 from ...locking.stores.base import Mark, Place
 from ...locking.stores.workflows import Answer, Workflow, execution_name
 from ...messages.copies import done_mark, redelivered_within
 from ...messages.delivery import publish_time
 from ...options.lock_options import is_enabled
 from ...options.policies import SHORTEST_DELAY
-from ...phrases import ITS_WORKFLOW, WORKFLOW_INTERRUPTED
+from ...text.escaping import shorten, task_id_str
+from ...text.loggers import get_logger
+from ...text.phrases import ITS_WORKFLOW, WORKFLOW_INTERRUPTED
 from .header import CHORD_UNLOCK, HEADER, Sent, read_step_header
 from .members import Member, all_members, first_run_members, set_current
 

@@ -14,7 +14,7 @@ from ...errors import Holder, LeaseLostError, LockHeldError
 from ...locking.keys import lock_of_call
 from ...locking.stores.base import Waiter
 from ...locking.stores.workflows import Step
-from ...phrases import (
+from ...text.phrases import (
     INTERRUPTED_BY,
     ITS_WORKFLOW,
     LEFT_TO_NEWER,

@@ -12,12 +12,12 @@ from celery.backends.rpc import RPCBackend
 from celery.exceptions import CeleryCommandException
 from celery.platforms import EX_UNAVAILABLE
 
+from ...app.locked_tasks import tasks_that_lock
 from ...errors import Holder, KeyDerivationError
-from ...escaping import escape
 from ...locking.keys import is_success_key
 from ...options.policies import POLICIES
+from ...text.escaping import escape
 from ...worker.backlog.survey import waiting_in_backlogs
-from ...worker.startup_warnings import tasks_that_lock
 from .. import Locks
 from ..calls import call_entries
 from ..descriptions import MOST_NAMED, age, as_data, short

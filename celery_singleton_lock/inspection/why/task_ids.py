@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from ...escaping import strip_quotes
-from ...phrases import TASK_ON_WORKER
+from ...text.escaping import strip_quotes
+from ...text.phrases import TASK_ON_WORKER
 
 #: How a text names a run, the surest way first.
 _TASK_ID_PATTERNS = (

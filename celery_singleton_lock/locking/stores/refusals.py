@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from ...errors import StoreError
-from ...escaping import get_logger
-from ...mutexes import new_mutex
+from ...text.loggers import get_logger
+from ...thread_safety.mutexes import new_mutex
 
 logger = get_logger(__name__)
 

@@ -15,11 +15,11 @@ from typing import Any
 
 from celery.worker import state
 
+from ...app.locked_tasks import tasks_that_lock
 from ...locking.keys import lock_name_of
 from ...locking.stores.terms import UNLIMITED
 from ..brokers.base import Backlog
 from ..brokers.prefetch import pool_size
-from ..startup_warnings import tasks_that_lock
 from .jobs import BLOCKS_FOR, BrokerJobs
 
 #: Seconds for which the main loop does other work before a fetch.

@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any
 
 from ...app.background import BackgroundJobs, job_name
-from ...forks import without_forks
+from ...celery_glue.state import StateKey
 from ...locking.stores.refusals import Refusals, is_denied_by_amqp
-from ...mutexes import new_mutex
-from ...state import StateKey
+from ...thread_safety.forks import without_forks
+from ...thread_safety.mutexes import new_mutex
 from ..brokers.base import BacklogRefusedError
 from . import open_broker
 

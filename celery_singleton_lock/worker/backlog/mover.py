@@ -12,10 +12,10 @@ from functools import partial
 from itertools import chain
 from typing import Any, Literal
 
-from ...escaping import get_logger
+from ...celery_glue.state import StateKey
 from ...messages.requeueing import UNTRIED_FOR
 from ...options.names import setting_name
-from ...state import StateKey
+from ...text.loggers import get_logger
 from ..brokers.base import MOVED_AT_ONCE, Backlog, BacklogRefusedError, Call, body_size, first_step
 from ..brokers.prefetch import FLOOD_QUOTA
 from .fetcher import Fetcher

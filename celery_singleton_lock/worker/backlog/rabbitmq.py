@@ -26,13 +26,13 @@ from typing import Any, NamedTuple
 from amqp.exceptions import NotFound, PreconditionFailed
 from kombu.messaging import Producer
 
-from ...escaping import get_logger
-from ...internals import queue_named
+from ...celery_glue.internals import queue_named
 from ...messages.broker import LONGEST_IN_BACKLOG, server_version, written_together
 from ...messages.delivery import Delivery, note_queue
 from ...messages.headers import Waiting
 from ...messages.requeueing import LONGEST_PUBLISH, publish_together, raise_blocked
 from ...options.parsing import max_backlogs
+from ...text.loggers import get_logger
 from ..brokers.base import (
     FETCHED_FROM,
     MOVED_AT_ONCE,

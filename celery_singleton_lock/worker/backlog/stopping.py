@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
-from ...escaping import get_logger
+from ...text.loggers import get_logger
 from ..brokers.base import Backlog, Broker, Call, fetched_from
 from .mover import Mover
 

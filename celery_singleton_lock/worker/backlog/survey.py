@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...app.locks import AppLocks
-from ...escaping import get_logger
+from ...celery_glue.state import StateKey
 from ...locking.stores.client.free_list import FreeList
-from ...state import StateKey
+from ...text.loggers import get_logger
 from ..brokers.access import (
     ANSWERS_IN,
     TIMEOUT_OPTIONS,

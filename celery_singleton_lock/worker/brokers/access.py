@@ -6,9 +6,9 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from ...escaping import get_logger
-from ...state import StateKey
-from ..startup_warnings import tasks_that_lock
+from ...app.locked_tasks import tasks_that_lock
+from ...celery_glue.state import StateKey
+from ...text.loggers import get_logger
 
 logger = get_logger(__name__)
 

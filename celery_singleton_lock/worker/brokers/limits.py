@@ -18,10 +18,10 @@ from weakref import WeakKeyDictionary
 
 from amqp.exceptions import ConsumerCancelled
 
-from ...escaping import get_logger
-from ...internals import consumer_tags
+from ...celery_glue.internals import consumer_tags
+from ...celery_glue.state import StateKey
 from ...messages.broker import server_version
-from ...state import StateKey
+from ...text.loggers import get_logger
 
 logger = get_logger(__name__)
 

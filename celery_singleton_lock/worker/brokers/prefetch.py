@@ -19,10 +19,10 @@ from amqp import spec
 from celery import signals
 from celery.worker import state
 
-from ...escaping import get_logger
-from ...internals import consumer_tags, queue_named, restart_consuming
+from ...celery_glue.internals import consumer_tags, queue_named, restart_consuming
 from ...messages.broker import has_one_active_consumer, has_quorum_queues, server_version
 from ...messages.routing import old_consumer_tags
+from ...text.loggers import get_logger
 from .base import BYTES_AT_ONCE, body_size
 from .limits import BROKER_LIMITS
 

@@ -29,11 +29,11 @@ from collections.abc import Callable, Collection
 from itertools import zip_longest
 from typing import Any
 
-from ...forks import without_forks
-from ...internals import broker_prefix
+from ...celery_glue.internals import broker_prefix
 from ...locking.stores.refusals import Refusals
 from ...messages.broker import redis_client
-from ...mutexes import SignalSafeEvent, new_mutex
+from ...thread_safety.forks import without_forks
+from ...thread_safety.mutexes import SignalSafeEvent, new_mutex
 from ..base_request import BaseRequest
 
 #: Seconds after which an entry that was not renewed counts as that of a dead worker. By then, the

@@ -29,16 +29,16 @@ from typing import Any, NamedTuple
 from celery.concurrency import solo
 from celery.worker import state
 
+from ...celery_glue.internals import sqs_queue_url
+from ...celery_glue.state import StateKey
 from ...errors import StoreError
-from ...escaping import get_logger
-from ...forks import without_forks
-from ...internals import sqs_queue_url
 from ...locking.stores.refusals import Refusals
 from ...messages.delivery import note_queue, noted_fields
 from ...messages.headers import HEADER, NEVER
 from ...messages.requeueing import RequeueError
-from ...mutexes import new_mutex
-from ...state import StateKey
+from ...text.loggers import get_logger
+from ...thread_safety.forks import without_forks
+from ...thread_safety.mutexes import new_mutex
 from ..base_request import BaseRequest
 from .base import Backlog, Broker, Call
 from .prefetch import pool_size

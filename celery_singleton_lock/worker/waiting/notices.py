@@ -7,9 +7,10 @@ from typing import Any
 
 from ...app.checks import only_warning
 from ...app.events import emit, log_fields
-from ...escaping import get_logger, task_id_str
+from ...celery_glue.state import StateKey
 from ...signals import lock_refused
-from ...state import StateKey
+from ...text.escaping import task_id_str
+from ...text.loggers import get_logger
 from ..base_request import BaseRequest, options_of
 from ..brokers.base import fetched_from
 from ..startup_warnings import configured_route

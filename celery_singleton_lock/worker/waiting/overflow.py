@@ -26,13 +26,13 @@ from celery.worker import state
 from ...app.hooks import app_hooks, lock_keys
 from ...app.locks import AppLocks
 from ...errors import SingletonError
-from ...escaping import get_logger
 from ...locking.keys import is_queued_key, lock_of_call
 from ...locking.stores.base import Place
 from ...locking.stores.terms import HEAD_START, urgency_in
 from ...messages.delivery import Delivery, publish_time, read_message_id, read_urgency
 from ...messages.headers import Waiting, read_pinned_key, read_reserved_keys
 from ...options.lock_options import LockOptions
+from ...text.loggers import get_logger
 from ..backlog.mover import Mover, Way
 from ..base_request import BaseRequest
 from ..brokers.base import Backlog, Call, fetched_from

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import cast
 
-from ...escaping import task_id_str
 from ...locking.stores.base import ParkedRun
 from ...locking.stores.terms import urgency_in
+from ...text.escaping import task_id_str
 from ..base_request import BaseRequest, options_of
 from ..brokers.base import body_size, fetched_from
 from .runs import TrackedRun

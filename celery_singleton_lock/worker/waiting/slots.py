@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ...internals import move_up_in_pool, move_up_in_semaphore
+from ...celery_glue.internals import move_up_in_pool, move_up_in_semaphore
 from .precedence import Precedence
 from .requests import request_of
 from .runs import TrackedRun, in_order

@@ -23,10 +23,10 @@ from ...app.locks import AppLocks
 from ...app.orphans import is_orphaned
 from ...app.overdue import exceeded_time, warn_if_overdue
 from ...errors import Holder, StoreError
-from ...escaping import task_id_str
-from ...forks import without_forks
 from ...locking.stores.refusals import Refusals
 from ...messages.headers import AFTER
+from ...text.escaping import task_id_str
+from ...thread_safety.forks import without_forks
 from ..base_request import BaseRequest
 from ..received import ancestor_ids, running_pids
 from .dozes import Dozes

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from ...internals import note_timer_entry
+from ...celery_glue.internals import note_timer_entry
 from ...locking.store_lease import HEARTBEAT_INTERVAL
 from ...messages.broker import read_visibility_timeout
 from ...options.lock_options import longest_wait

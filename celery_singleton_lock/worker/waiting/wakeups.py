@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from ...mutexes import new_mutex
+from ...thread_safety.mutexes import new_mutex
 
 
 class WakeupPipe:

@@ -52,7 +52,7 @@ def _lay_traps(sender, **_):
     conf = sender.app.conf
     if conf.get("is_old_release", True):  # or in a test's process, which only wants the names
         return
-    from celery_singleton_lock.internals import finish_fetch
+    from celery_singleton_lock.celery_glue.internals import finish_fetch
     from celery_singleton_lock.worker.backlog import rabbitmq, redis
 
     if not conf.task_acks_late:

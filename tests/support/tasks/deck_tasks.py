@@ -13,8 +13,9 @@ import time
 from functools import partial
 from unittest import mock
 
-from celery_singleton_lock import SingletonTask, compatibility
+from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.body.run import Run
+from celery_singleton_lock.celery_glue import required_names
 from celery_singleton_lock.locking.stores.redis import lease
 from celery_singleton_lock.worker import deck
 from celery_singleton_lock.worker.waiting import lines
@@ -26,8 +27,8 @@ if "on_deck_for" in app.conf:
     mock.patch.object(lease, "ON_DECK_FOR", app.conf.on_deck_for).start()
     mock.patch.multiple(deck, TIME_LIMIT_GRACE=3600.0, BRIEF_HOLD=1.0).start()
 if "needs_name" in app.conf:
-    for rows in compatibility.TABLE["deck"], compatibility.TABLE["precedence"]:
-        rows.append(compatibility.Row("billiard.pool", app.conf.needs_name))
+    for rows in required_names.TABLE["deck"], required_names.TABLE["precedence"]:
+        rows.append(required_names.Row("billiard.pool", app.conf.needs_name))
 if "slot_kept_for" in app.conf:
     mock.patch.object(lines, "SLOT_KEPT_FOR", app.conf.slot_kept_for).start()
 

@@ -9,7 +9,7 @@ from functools import partial
 
 from pytest_celery import CeleryTestWorker
 
-from celery_singleton_lock.internals import send_inspect_command
+from celery_singleton_lock.celery_glue.internals import send_inspect_command
 from support.apps import worker_app
 from support.waiting import DEADLINE, wait_until
 from support.worker.worker_fleet import Fleet

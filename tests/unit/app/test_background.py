@@ -9,7 +9,7 @@ import pytest
 
 from celery_singleton_lock.app import background
 from celery_singleton_lock.app.background import BackgroundJobs
-from celery_singleton_lock.mutexes import SignalSafeEvent
+from celery_singleton_lock.thread_safety.mutexes import SignalSafeEvent
 
 LONG = 10.0
 

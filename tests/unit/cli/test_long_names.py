@@ -8,7 +8,7 @@ from contextvars import Context
 import pytest
 
 from celery_singleton_lock import LockHeldError, lock
-from celery_singleton_lock.escaping import get_logger
+from celery_singleton_lock.text.loggers import get_logger
 
 #: They differ only in the middle, and are more than one word.
 NAMES = [f"{'a b ' * 5000}{middle}{' c d' * 5000}" for middle in "12"]

@@ -7,8 +7,8 @@ from typing import get_args
 
 import pytest
 
+from celery_singleton_lock.celery_glue.static_types import PolicyName, ScopeName
 from celery_singleton_lock.errors import ConfigurationError, Holder
-from celery_singleton_lock.hints import PolicyName, ScopeName
 from celery_singleton_lock.options import policies
 from celery_singleton_lock.options.lock_options import SCOPES
 from celery_singleton_lock.options.policies import (

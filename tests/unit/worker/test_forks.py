@@ -12,9 +12,10 @@ import threading
 import pytest
 from kombu.utils.objects import cached_property
 
-from celery_singleton_lock import forks, lock_released
+from celery_singleton_lock import lock_released
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
+from celery_singleton_lock.thread_safety import forks
 from celery_singleton_lock.worker.dead_child import release_lock
 from celery_singleton_lock.worker.monitoring import _Sender
 from support.hearing import hearing

@@ -15,7 +15,7 @@ from typing import Any
 from redis.credentials import CredentialProvider
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from ....phrases import NO_CREDENTIALS
+from ....text.phrases import NO_CREDENTIALS
 from ..base import WrongSpellingError
 
 

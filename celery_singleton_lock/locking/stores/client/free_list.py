@@ -14,7 +14,7 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
-from ....mutexes import SignalSafeEvent
+from ....thread_safety.mutexes import SignalSafeEvent
 
 #: Seconds without use after which a server or a proxy may have dropped a connection.
 IDLE_AFTER = 1.0

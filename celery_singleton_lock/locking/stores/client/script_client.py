@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
 from ....errors import StoreError
-from ....phrases import REFUSED, UNFIT
+from ....text.phrases import REFUSED, UNFIT
 from ..base import ANNOUNCED_WITHIN
 from ..scripts import Arrange, Script, load_script
 from .cluster import cluster_refusal

@@ -8,7 +8,7 @@ from typing import Any
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError
 
-from ....phrases import NO_SUCH_MASTER
+from ....text.phrases import NO_SUCH_MASTER
 from .connections import as_mapping
 from .refusals import hide_arguments
 

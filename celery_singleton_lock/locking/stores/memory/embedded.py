@@ -18,7 +18,7 @@ from typing import Any
 from lupa.lua51 import LuaRuntime, lua_type
 from redis.exceptions import ResponseError
 
-from ....mutexes import SignalSafeEvent, new_mutex
+from ....thread_safety.mutexes import SignalSafeEvent, new_mutex
 from ..client.commands import Value, encoded
 from ..client.connections import Route, ScriptCall
 from ..client.endpoint import Endpoint

@@ -1,6 +1,6 @@
 """Access to the attributes of Celery, kombu and Django whose names begin with an underscore.
 
-Each docstring says why nothing public will do. :mod:`.compatibility` lists these names, and all
+Each docstring says why nothing public will do. :mod:`.required_names` lists these names, and all
 others that a new release could take from us.
 """
 

@@ -1,0 +1,1 @@
+"""What the package needs of Celery beyond its user guide, and what it adds to its objects."""

@@ -1,0 +1,1 @@
+"""Keeps our threads safe from signals and from forks."""
