@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import ExitStack, closing
 from functools import partial
 from importlib.util import find_spec
@@ -71,7 +72,10 @@ def new_site(new_stopped_store, monkeypatch):
 
 
 def test_the_readme_has_the_recipe_of_the_guide():
-    assert recipe_in(ROOT / "README.md") == (RECIPE, INTERVAL)
+    options, interval = recipe_in(ROOT / "README.md")
+    (limit,) = re.findall(r"task_time_limit = (\d+)", (ROOT / "README.md").read_text("utf-8"))
+
+    assert ({**options, "time_limit": int(limit)}, interval) == (RECIPE, INTERVAL)
 
 
 def expected(row, column):
