@@ -18,11 +18,8 @@ from ...locking.keys import (
 )
 from ...locking.stores.terms import secret_in
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow
-from ...messages.headers import has_valid_terms
+from ...messages.headers import has_valid_terms, is_count, log_unreadable
 from ...options.limits import LONGEST
-from ...text.loggers import get_logger
-
-logger = get_logger(__name__)
 
 #: A list: the name of the step, then the fields of each of its workflows, the outermost first.
 #: A caller sets it to ``None`` to leave a call out.
@@ -59,11 +56,7 @@ def read_step_header(headers: Mapping[str, Any] | None, prefix: str) -> Sent | N
         workflows = [found for values in lists if (found := parse_workflow(values, prefix))]
         if step and is_text(step) and len(workflows) == len(lists):
             return Sent(step, tuple(workflows))
-    logger.warning(
-        "Ignored the message header %s, because this version of celery-singleton-lock cannot read "
-        "it. Check that all workers and callers run the same version",
-        HEADER,
-    )
+    log_unreadable(HEADER)
     return None
 
 
@@ -101,10 +94,6 @@ def is_text(value: Any) -> bool:
     return is_short and value.encode("utf-8", "replace").decode() == value
 
 
-def _is_count(value: Any) -> bool:
-    return type(value) is int and 0 <= value < 2**53  # Lua holds no larger one exactly
-
-
 def _is_seconds(value: Any) -> bool:
     return type(value) in (int, float) and 0 <= value <= LONGEST
 
@@ -112,8 +101,8 @@ def _is_seconds(value: Any) -> bool:
 #: What each field of a workflow has to be, in their order.
 _CHECKS: tuple[Callable[[Any], bool], ...] = (
     *[is_text] * 4,
-    *[_is_count] * 2,
+    *[is_count] * 2,
     *[_is_seconds] * 3,
-    _is_count,
+    is_count,
     lambda value: isinstance(value, bool),
 )
