@@ -150,7 +150,6 @@ def wrong(private_server):
             "Runs of shop_app.bill can overlap",
         ),
         "late": ({"task_acks_late": True}, "is lost if its process is killed"),
-        "few": ({"worker_eta_task_limit": 9}, "no more than 9 messages may wait"),
         "idle": ({"singleton_lock_ttl": None, "lock_ttl": 9}, "Rename it to singleton_lock_ttl"),
         "older": ({"shop_app_is_older": True}, "has not registered that task"),
     }

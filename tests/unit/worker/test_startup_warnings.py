@@ -227,7 +227,7 @@ def test_there_is_no_visibility_timeout_warning_on_rabbitmq(app):
     [
         ({}, {}, None),
         ({}, {"rate_limit": "10/s"}, "rate_limit"),
-        ({"worker_eta_task_limit": 100}, {}, "no more than 100"),
+        ({"worker_eta_task_limit": 100}, {}, None),  # further calls wait in a backlog
         ({"broker_url": "amqp://localhost:1", "task_queues": True}, {}, "single-active-consumer"),
         ({"task_queues": True}, {}, None),  # Redis has none: the argument means nothing
         ({"broker_url": "amqp://localhost:1", "task_queues": False}, {}, None),
@@ -241,13 +241,13 @@ def test_tasks_that_cannot_wait_in_line_are_named_with_the_reason(app, settings,
     app.conf.update(settings, result_backend="cache+memory://")
     add(app, "shop.waits", on_conflict="wait", time_limit=60, **options)
     add(app, "shop.shares", on_conflict="join", time_limit=60, **options)
+    add(app, "shop.named", lock_name="account", time_limit=60, **options)
     add(app, "shop.skips", time_limit=60, **options)
 
     lines = said(app)
 
-    assert [reason in line and "shop.shares, shop.waits that" in line for line in lines] == (
-        [True] if reason else []
-    )
+    named = "Calls of shop.named, shop.shares, shop.waits that"
+    assert [reason in line and named in line for line in lines] == ([True] if reason else [])
 
 
 @pytest.mark.parametrize("option", ["lock_duplicate_window", "lock_min_hold_from_start"])
