@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from ..celery_glue.state import StateKey
@@ -17,7 +18,8 @@ def add_task(app: Any, options: LockOptions) -> None:
     """Note the lock name of a task that is being bound.
 
     Raises:
-        ConfigurationError: Another task has that name, but other headers or another rate.
+        ConfigurationError: Another task has that name, but could never have the same lock, or
+            has another rate.
     """
     sharing = _TASKS.get(app).setdefault(options.lock_name, {})
     for name, other in sharing.items():
@@ -48,6 +50,13 @@ def _check_agreement(first: LockOptions, second: LockOptions) -> None:
             f"{second.lock_headers}), so they would not keep each other out. Give them the same "
             "lock_headers"
         )
+    if not _can_have_one_key(first, second):
+        raise ConfigurationError(
+            f"{both}, but would not keep each other out, because the first locks on "
+            f"{_shown_arguments(first)}, and the second on {_shown_arguments(second)}. Give each "
+            "of them lock_args that name the same values in the same order, or lock_args=() for "
+            "one lock for all their calls"
+        )
     if first.lock_rate and second.lock_rate and _rate(first) != _rate(second):
         raise ConfigurationError(
             f"{both}, but have different values for lock_rate ({_shown_rate(first)} and "
@@ -55,6 +64,35 @@ def _check_agreement(first: LockOptions, second: LockOptions) -> None:
             "rate or the same callable. For a quota of its own, a task can take the lock of a "
             "further task for each request: with quota.lock(): ..."
         )
+
+
+def _can_have_one_key(first: LockOptions, second: LockOptions) -> bool:
+    names = _names_in_key(first)
+    other_names = _names_in_key(second)
+    if names is not None and other_names is not None:
+        is_open = first.parameters.is_variadic or second.parameters.is_variadic
+        return is_open or set(names) == set(other_names)
+    if names is not None or other_names is not None:
+        return False
+    one = first.effective_lock_args or ()
+    other = second.effective_lock_args or ()
+    return callable(one) or callable(other) or len(one) == len(other)
+
+
+def _names_in_key(options: LockOptions) -> Sequence[str] | None:
+    """The names that are part of the lock key; ``None`` if that is only a list of values."""
+    if options.lock_args is not None or callable(options.lock_idempotency_key):
+        return None
+    return options.lock_idempotency_key or options.parameters.names
+
+
+def _shown_arguments(options: LockOptions) -> str:
+    chosen = options.effective_lock_args
+    if callable(chosen):
+        return "what a callable returns"
+    if options.lock_args is None:
+        return f"({', '.join(chosen or options.parameters.names)}) without lock_args"
+    return f"lock_args={chosen}"
 
 
 def _rate(options: LockOptions) -> object:

@@ -37,10 +37,11 @@ def export(self, label, survives=False):
 def define(app):
     """Returns the tasks by their short names."""
     usual = {"bind": True, "shared": False}
-    locked = {"base": SingletonTask, "lock_name": "worker_app.idioms", **usual}
+    locked = {"base": SingletonTask, **usual}
     tasks = {"plain": app.task(name="idiom_tasks.plain", **usual)(export)}
     for name, options in OPTIONS.items():
-        tasks[name] = app.task(name=f"idiom_tasks.{name}", **locked, **options)(export)
+        names = {"name": f"idiom_tasks.{name}", "lock_name": f"worker_app.idioms_{name}"}
+        tasks[name] = app.task(**names, **locked, **options)(export)
     return tasks
 
 

@@ -140,6 +140,7 @@ def urgent(self, label, tenant=0):
 
 
 @in_line(
+    lock_name="worker_app.line_of_quota",
     lock_args="label",
     lock_order="priority",
     lock_rate="2/s",

@@ -150,7 +150,7 @@ def as_chunk(task):
     ],
 )
 def test_chunks_have_no_timeout_by_default(app, monkeypatch, options, shared_with, timeout):
-    task = new_task(app, **options)
+    task = new_task(app, **BY_ACCOUNT, **options)
     new_task(app, name="other", lock_name="sync", lock_scope=shared_with, **BY_ACCOUNT)
     asked = []
     acquire = direct.Lock._acquire

@@ -1,8 +1,9 @@
-"""Tasks that share a ``lock_name`` have to agree on their headers and their rate."""
+"""Tasks that share a ``lock_name`` have to agree on their arguments, headers and rate."""
 
 from __future__ import annotations
 
 import math
+from contextlib import nullcontext
 
 import pytest
 from celery import Celery
@@ -73,6 +74,68 @@ def test_a_task_that_disagrees_is_refused_and_stays_refused(app, option, one, ot
 )
 def test_tasks_that_agree_share_their_lock(app, one, other):
     assert define(app, "read", **one).lock_name == define(app, "write", **other).lock_name
+
+
+def sync(account): ...
+
+
+def renamed(customer): ...
+
+
+def webhook(account, payload): ...
+
+
+def swapped(payload, account): ...
+
+
+def nightly(): ...
+
+
+#: A task's function, and its options. Every argument of its call is 17.
+SHAPES = {
+    "no lock_args": (sync, {}),
+    "another name": (renamed, {}),
+    "a further parameter": (webhook, {}),
+    "another order": (swapped, {}),
+    "no parameters": (nightly, {}),
+    "one name": (webhook, {"lock_args": "account"}),
+    "one other name": (renamed, {"lock_args": "customer"}),
+    "two names": (webhook, {"lock_args": ("account", "payload")}),
+    "no names": (sync, {"lock_args": ()}),
+    "an idempotency key": (webhook, {"lock_idempotency_key": "account"}),
+}
+
+
+def define_shape(app, name, function, options):
+    fixed = {"base": SingletonTask, "name": name, "shared": False, "lazy": False}
+    return app.task(**fixed, lock_name="account", on_conflict="wait", **options)(function)
+
+
+def key_when_alone(function, options):
+    with Celery(set_as_current=False, changes={"singleton_store_url": "memory://"}) as app:
+        task = define_shape(app, "alone", function, options)
+        return task.lock(*[17] * function.__code__.co_argcount).key
+
+
+@pytest.mark.parametrize("second", SHAPES)
+@pytest.mark.parametrize("first", SHAPES)
+def test_a_task_is_refused_just_if_it_cannot_have_the_lock_of_the_other(app, first, second):
+    have_one_key = key_when_alone(*SHAPES[first]) == key_when_alone(*SHAPES[second])
+    refused = pytest.raises(
+        ConfigurationError, match=r"read and write share .*Give each .*lock_args"
+    )
+    define_shape(app, "read", *SHAPES[first])
+
+    with nullcontext() if have_one_key else refused:
+        define_shape(app, "write", *SHAPES[second])
+
+
+def test_a_callable_goes_with_any_lock_args_but_not_with_none(app):
+    define_shape(app, "read", sync, {"lock_args": lambda account: (account, "eu")})
+    define_shape(app, "write", webhook, {"lock_args": ("account", "payload")})
+
+    with pytest.raises(ConfigurationError, match=r"callable returns, .* on \(account\) without"):
+        define_shape(app, "check", sync, {})
 
 
 def test_the_setting_and_a_borrowed_task_name_count_too(app):
