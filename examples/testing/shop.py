@@ -79,7 +79,7 @@ def reindex(doc_id, text):
     return f"indexed {text}"
 
 
-@app.task(base=SingletonTask, bind=True, lock_scope="workflow", lock_args=(), on_conflict="skip")
+@app.task(base=SingletonTask, bind=True, lock_scope="workflow")
 def nightly(self):
     loads = [load.s(branch) for branch in ("north", "south")]
     return self.replace(chord(loads, summarise.s()))
