@@ -35,7 +35,7 @@ CREATE TABLE IF NOT EXISTS orders (
 class Order(BaseModel):
     """What a buyer has asked for."""
 
-    #: Random, because anybody who knows it can see and cancel the order.
+    #: Random, because anybody who knows it can see the order.
     reference: str
     buyer: str
     #: The client's Idempotency-Key.

@@ -12,7 +12,7 @@ from . import orders
 from .orders import Order
 
 REDIS_URL = os.environ.get("WEB_SHOP_REDIS_URL", "redis://localhost:6379/0")
-PAYMENT_SECONDS = 3  # long enough to see an order wait in a second tab
+PAYMENT_SECONDS = 3  # long enough to see an order wait in a private window
 
 app = Celery("web_shop.tasks", broker=REDIS_URL)  # no result backend, because the row is the result
 

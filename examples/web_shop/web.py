@@ -1,15 +1,18 @@
-"""The views. SQLite and ``delay()`` block, so each is a plain ``def``, which runs in a thread."""
+"""The views. SQLite and ``delay()`` block, so they run in threads, as any plain ``def`` does."""
 
 import logging
 import sqlite3
 from pathlib import Path
 from typing import Annotated, Literal
 
+from anyio import CapacityLimiter, to_thread
 from fastapi import FastAPI, Header, HTTPException, Request, Response
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import FileResponse, JSONResponse
 from kombu.exceptions import OperationalError
 from pydantic import AfterValidator, BaseModel, Field
+
+from celery_singleton_lock import StoreError
 
 from . import orders
 from .orders import Order
@@ -17,6 +20,10 @@ from .tasks import buy_ticket
 
 logger = logging.getLogger(__name__)
 web = FastAPI(title="Ticket shop", docs_url=None, redoc_url=None)  # those pages need the internet
+
+# Threads only for delay(). While Redis hangs, orders would otherwise use up those of all views,
+# and nobody could cancel.
+senders = CapacityLimiter(10)
 
 
 def not_blank(text: str) -> str:
@@ -59,20 +66,19 @@ def show_event(event: str) -> dict[str, int]:
 
 
 @web.post("/events/{event}/orders")
-def place_order(
+async def place_order(
     event: str,
     form: OrderForm,
     idempotency_key: Annotated[KeyPart, Header()],
     response: Response,
 ) -> Status:
     """Place an order, or send it again. Every repeat gets the status of the first."""
-    _check_event(event)
-    row = orders.add(form.buyer, idempotency_key, event, form.card)
+    row = await to_thread.run_sync(_save, event, form, idempotency_key)
     if row["status"] in ("waiting", "running"):
         # Also for a repeat, in case the first message was lost. If it is on its way, or its task
         # is running, delay() sends nothing.
-        order = Order(**row)
-        buy_ticket.delay(order.model_dump(mode="json"))  # only Celery 5.7 can send the model itself
+        order = Order(**row).model_dump(mode="json")  # only Celery 5.7 can send the model itself
+        await to_thread.run_sync(buy_ticket.delay, order, limiter=senders)
         response.status_code = 202
     return _status(row)
 
@@ -83,13 +89,21 @@ def show_order(reference: str) -> Status:
     return _status(orders.find(reference))
 
 
-@web.delete("/orders/{reference}")
-def cancel_order(reference: str, response: Response) -> Status:
+@web.post("/events/{event}/cancellations")
+def cancel_order(
+    event: str,
+    form: OrderForm,
+    idempotency_key: Annotated[KeyPart, Header()],
+    response: Response,
+) -> Status:
     """Cancel an order that is waiting. For any other it is too late, and the answer is 409.
 
-    It is not revoked, because an order that was sent again has several task ids. Its task runs, and
-    finds nothing to do.
+    It takes the same request as the order, because a buyer who got no answer has no reference. If
+    the order has not arrived yet, it is saved here, so that it is cancelled when it does.
+
+    Nothing is revoked, so this works while Redis is down. The task runs, and finds nothing to do.
     """
+    reference = _save(event, form, idempotency_key)["reference"]
     orders.change(reference, "waiting", "cancelled")
     status = _status(orders.find(reference))
     if status.status != "cancelled":
@@ -98,7 +112,8 @@ def cancel_order(reference: str, response: Response) -> Status:
 
 
 @web.exception_handler(OperationalError)
-def broker_is_down(_request: Request, error: OperationalError) -> JSONResponse:
+@web.exception_handler(StoreError)
+def redis_is_down(_request: Request, error: Exception) -> JSONResponse:
     """The order is saved but was not sent, so the client has to repeat its request."""
     logger.warning("Could not send an order: %s", error)
     return JSONResponse({"detail": "The shop cannot take your order yet"}, 503)
@@ -114,6 +129,15 @@ def bad_request(_request: Request, error: RequestValidationError) -> JSONRespons
 def _check_event(event: str) -> None:
     if event not in orders.EVENTS:
         raise HTTPException(404, "There is no such event")
+
+
+def _save(event: str, form: OrderForm, key: str) -> sqlite3.Row:
+    """The row of a new order, or of the one that this request repeats."""
+    _check_event(event)
+    row = orders.add(form.buyer, key, event, form.card)
+    if row["event"] != event or row["card"] != form.card:
+        raise HTTPException(422, "This Idempotency-Key belongs to another order. Use a new key")
+    return row
 
 
 def _status(row: sqlite3.Row | None) -> Status:

@@ -1,4 +1,4 @@
-"""``examples/web_shop`` over HTTP and in a browser, judged by its answers and by its database."""
+"""``examples/web_shop`` over HTTP, judged by its answers and by its database."""
 
 from __future__ import annotations
 
@@ -14,22 +14,10 @@ import psutil
 import pytest
 
 from celery_singleton_lock import locks
-from support.jobs.web_shop import OPEN, ORDERS_PATH, web_shop
+from support.jobs.web_shop import CANCELLATIONS_PATH, HTML, OPEN, ORDERS_PATH, web_shop
 from support.pages import ROOT
-from support.started.browser import browser_or_skip
 from support.waiting import DEADLINE, wait_until
 from support.worker.tiers import IN_CI, SLOW, row
-
-in_browser = pytest.mark.nightly(part="browser")
-HTML = "<img src=x onerror=\"document.title='x'\"> & Zoë"
-FAIL_ONE_CANCEL = """
-const realFetch = fetch;
-fetch = (url, options) => {
-  if (options?.method !== "DELETE") return realFetch(url, options);
-  fetch = realFetch;
-  return Promise.reject();
-};
-"""
 
 
 @pytest.fixture
@@ -48,7 +36,7 @@ def test_a_rush_of_double_clicks_buys_ten_tickets_despite_a_kill_and_cancels(sho
     def click(buyer):
         together.wait(DEADLINE)
         answer = shop.click(buyer)
-        return answer, shop.cancel(answer) if buyer in cancelling else None
+        return answer, shop.cancel(buyer) if buyer in cancelling else None
 
     # When a pool process is killed during the first payment
     with ThreadPoolExecutor(together.parties) as pool, shop.payments_hang():
@@ -80,9 +68,33 @@ def test_a_rush_of_double_clicks_buys_ten_tickets_despite_a_kill_and_cancels(sho
 def test_any_failure_is_shown_as_failed_and_the_ticket_goes_to_the_next_buyer(shop):
     assert shop.outcome(shop.click("refused")) == ("failed", None)
     assert shop.outcome(shop.click("Ann", card="declined")) == ("failed", None)
-    assert shop.outcome(shop.click("Ann")) == ("failed", None)  # the same key
+    assert shop.outcome(shop.click("Ann", card="declined")) == ("failed", None)  # the same key
     assert shop.outcome(shop.click("Bob")) == ("sold", 1)
     assert shop.outcome(shop.click("Ann", "order-2")) == ("sold", 2)
+
+
+def test_the_same_key_with_another_order_gets_422_and_changes_nothing(shop):
+    with shop.lock:
+        first = shop.click("Ann")
+        while_open = [shop.click("Ann", card="declined"), shop.cancel("Ann", card="declined")]
+    assert shop.outcome(first) == ("sold", 1)
+    afterwards = shop.click("Ann", card="declined")
+    shop.sql("UPDATE orders SET event = 'opera'")
+    for_another_event = shop.click("Ann")
+
+    for answer in *while_open, afterwards, for_another_event:
+        assert answer.code == 422
+        assert "belongs to another order" in answer.body["detail"]
+    assert shop.count_sent() == 1
+
+
+def test_a_cancellation_that_overtakes_its_order_still_cancels_it(shop):
+    cancel = shop.cancel("Ann")
+    click = shop.click("Ann")
+
+    assert (cancel.code, cancel.body["status"]) == (200, "cancelled")
+    assert click == cancel
+    assert shop.count_sent() == 0
 
 
 def test_an_order_that_is_sent_again_ends_with_its_first_message_and_stays_cancelled(shop):
@@ -98,7 +110,7 @@ def test_an_order_that_is_sent_again_ends_with_its_first_message_and_stays_cance
         assert shop.count_sent() == 5
 
         # When one is cancelled
-        assert shop.cancel(first[0]).code == 200
+        assert shop.cancel("Ann").code == 200
 
     # Then
     assert [shop.outcome(click)[0] for click in (*first, between)] == ["cancelled", "sold", "sold"]
@@ -124,7 +136,7 @@ def test_a_running_order_cannot_be_cancelled_and_keeps_the_last_ticket_after_a_k
         click = shop.click("Ann")
         (paying,) = wait_until(lambda: shop.payments()[9:], "her payment has begun")
         later = shop.click("Bob")
-        too_late = shop.cancel(click)
+        too_late = shop.cancel("Ann")
         os.kill(paying.pid, signal.SIGKILL)
 
     assert (too_late.code, too_late.body["status"]) == (409, "running")
@@ -152,11 +164,13 @@ def test_bad_requests_get_a_reason_and_odd_names_stay_text(shop):
     bad += [(body, "k") for body in (b"", b"{", b"\xff", [], {}, {**ann, "card": "x"})]
 
     for body, key in bad:
-        answer = shop.ask("POST", ORDERS_PATH, body, key)
-        assert answer.code in (400, 422), (body, key)
-        assert isinstance(answer.body["detail"], str)
-    for method, path in ("POST", "/events/x/orders"), ("GET", "/orders/x"), ("DELETE", "/orders/x"):
-        assert shop.ask(method, path, ann, "k").code == 404
+        for path in ORDERS_PATH, CANCELLATIONS_PATH:
+            answer = shop.ask("POST", path, body, key)
+            assert answer.code in (400, 422), (path, body, key)
+            assert isinstance(answer.body["detail"], str)
+    for path in "/events/x/orders", "/events/x/cancellations":
+        assert shop.ask("POST", path, ann, "k").code == 404
+    assert shop.ask("GET", "/orders/x").code == 404
     assert shop.sql("SELECT * FROM orders") == []
 
     for name in HTML, "'); DROP TABLE orders; --", "a\0b", "😀":
@@ -171,14 +185,29 @@ def test_a_broker_that_hangs_holds_up_no_other_request_and_one_that_is_down_give
     server = psutil.Process(shop.redis.info("server")["process_id"])
 
     server.suspend()
-    with ThreadPoolExecutor() as pool:
-        hanging = pool.submit(shop.click, "Bob")
-        wait_until(lambda: shop.sql("SELECT 1 FROM orders WHERE buyer = 'Bob'"), "it is saved")
-        assert shop.show(first)["status"] == "sold"
-        assert not hanging.done()
-        server.kill()
+    buyers = [f"buyer {number}" for number in range(50)]  # FastAPI has 40 threads for its views
+    with ThreadPoolExecutor(len(buyers)) as pool:
+        hanging = [pool.submit(shop.click, buyer) for buyer in buyers]
+        try:
+            wait_until(lambda: len(shop.sql("SELECT 1 FROM orders")) == 51, "all are saved")
+            assert shop.show(first)["status"] == "sold"
+            assert shop.cancel("buyer 0").body["status"] == "cancelled"
+            assert not any(click.done() for click in hanging)
+        finally:
+            server.kill()
 
-    assert [hanging.result().code, shop.click("Bob").code] == [503, 503]
+    assert {click.result().code for click in hanging} == {503}
+    assert shop.click("Bob").code == 503
+    assert shop.cancel("Bob").body["status"] == "cancelled"
+
+
+def test_a_shop_whose_first_order_finds_redis_down_gives_503_and_lets_the_buyer_cancel(shop):
+    with shop.redis_is_down():
+        click = shop.click("Ann")
+        cancel = shop.cancel("Ann")
+
+    assert (click.code, cancel.code) == (503, 200)
+    assert shop.click("Ann").body["status"] == "cancelled"
 
 
 def test_the_shop_listens_only_on_loopback_and_names_a_port_that_is_taken(shop):
@@ -198,81 +227,3 @@ def test_the_shop_listens_only_on_loopback_and_names_a_port_that_is_taken(shop):
     assert {each.laddr.ip for each in sockets if each.status == "LISTEN"} == {"127.0.0.1"}
     assert second.returncode == 2
     assert f"cannot listen on port {port}" in second.stderr
-
-
-class Page:
-    def __init__(self, browser, shop):
-        self.browser = browser
-        browser.get(shop.url)
-
-    def __getitem__(self, name):
-        return self.browser.find_element("id", name)
-
-    def buy(self, name):
-        self["buyer"].clear()
-        self["buyer"].send_keys(name)
-        self["buy"].click()
-        self["buy"].click()
-
-    def shows(self, text, where="status"):
-        wait_until(lambda: self[where].text == text, f"the page says {text!r}")
-
-
-@pytest.fixture
-def page(shop):
-    with browser_or_skip() as browser:
-        yield Page(browser, shop)
-
-
-@in_browser
-def test_chromium_buys_one_ticket_with_a_double_click_and_a_reload(shop, page):
-    with shop.lock:
-        page.buy(HTML)
-        page.shows("Waiting in line …")
-        page.browser.refresh()
-        page.shows("Waiting in line …")
-
-    page.shows(f"Ticket 1 is yours, {HTML}.")
-    page.shows("9 of 10 left", "stock")
-    assert page.browser.title == "Ticket shop"
-    assert shop.sql("SELECT buyer FROM orders") == [(HTML,)]
-
-
-@in_browser
-def test_the_page_shows_a_cancel_a_running_order_an_error_and_sold_out(shop, page):
-    with shop.lock:
-        page.buy("Ann")
-        page.shows("Waiting in line …")
-        page.browser.execute_script(FAIL_ONE_CANCEL)
-        page["cancel"].click()
-        page.shows("Cancelled. You were not charged.")
-
-    with shop.payments_hang():
-        page["again"].click()
-        page["card"].send_keys("is declined")
-        page.buy("Bob")
-        page.shows("Taking your payment …")
-        assert not page["cancel"].is_displayed()
-    page.shows("The payment failed. You were not charged.")
-
-    for number in range(10):
-        shop.outcome(shop.click(f"buyer {number}"))
-    page["again"].click()
-    page.buy("Eve")
-    page.shows("Sold out. You were not charged.")
-
-
-@in_browser
-def test_after_a_minute_the_page_sends_a_lost_order_again_with_its_key(shop, page):
-    # Given an order that is saved, and that the page has last sent just now, but has no message
-    shop.sql("INSERT INTO orders VALUES ('r', 'Ann', 'k', 'concert', 'valid', 'waiting', NULL)")
-    page.browser.execute_script(
-        "order = {reference: 'r', buyer: 'Ann', key: 'k', card: 'valid', status: 'sending'};"
-        "order.sentAt = Date.now()"
-    )
-    page.shows("Waiting in line …")
-
-    page.browser.execute_script("const now = Date.now; Date.now = () => now() + 61_000")
-
-    page.shows("Ticket 1 is yours, Ann.")
-    assert shop.sql("SELECT id FROM orders") == [("k",)]

@@ -9,7 +9,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -19,13 +19,16 @@ import redis
 from celery import Celery
 
 from celery_singleton_lock import lock
+from redis_server import RedisServer
 from support.pages import ROOT
 from support.patience import patient
 from support.waiting import DEADLINE, wait_until
 from support.worker.safe_kills import is_alive
 
+HTML = "<img src=x onerror=\"document.title='x'\"> & Zoë"
 OPEN = "waiting", "running"
 ORDERS_PATH = "/events/concert/orders"
+CANCELLATIONS_PATH = "/events/concert/cancellations"
 
 
 class Answer(NamedTuple):
@@ -41,7 +44,10 @@ class Payment(NamedTuple):
 class WebShop:
     """A shop that is running. ``addresses`` is what its launcher has printed."""
 
-    def __init__(self, launcher: psutil.Process, addresses: dict[str, str]) -> None:
+    def __init__(
+        self, launcher: psutil.Process, addresses: dict[str, str], servers: ExitStack
+    ) -> None:
+        self._servers = servers
         self.launcher = launcher
         self.url = addresses["Shop"]
         self.redis = redis.Redis.from_url(addresses["Redis"])
@@ -74,8 +80,8 @@ class WebShop:
     def show(self, click: Answer) -> dict[str, Any]:
         return self.ask("GET", f"/orders/{click.body['reference']}").body
 
-    def cancel(self, click: Answer) -> Answer:
-        return self.ask("DELETE", f"/orders/{click.body['reference']}")
+    def cancel(self, buyer: str, key: str = "order-1", **form: str) -> Answer:
+        return self.ask("POST", CANCELLATIONS_PATH, {"buyer": buyer, **form}, key)
 
     def outcome(self, click: Answer) -> tuple[str, int | None]:
         """The status and the ticket with which an order ends for the buyer."""
@@ -92,6 +98,25 @@ class WebShop:
         self.redis.set("payments hang", 1)
         yield
         self.redis.delete("payments hang")
+
+    @contextmanager
+    def redis_hangs(self) -> Iterator[None]:
+        server = psutil.Process(self.redis.info("server")["process_id"])
+        server.suspend()
+        try:
+            yield
+        finally:
+            server.resume()
+
+    @contextmanager
+    def redis_is_down(self) -> Iterator[None]:
+        """Kill the shop's Redis. Afterwards, an empty one has its port."""
+        port = self.redis.info("server")["tcp_port"]
+        server = psutil.Process(self.redis.info("server")["process_id"])
+        server.kill()
+        wait_until(lambda: not is_alive(server.pid), "Redis has ended")
+        yield
+        self._servers.enter_context(RedisServer(port=port))
 
     def payments(self) -> list[Payment]:
         """Those that have begun, in their order."""
@@ -112,10 +137,10 @@ def web_shop() -> Iterator[WebShop]:
     }
     command = [sys.executable, "-m", "web_shop", "--port=0"]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    with psutil.Popen(command, env=environment, **pipes) as launcher:
+    with ExitStack() as servers, psutil.Popen(command, env=environment, **pipes) as launcher:
         try:
             addresses = _read_addresses(launcher)
-            shop = WebShop(launcher, addresses)
+            shop = WebShop(launcher, addresses, servers)
             with shop.app, shop.redis:
                 yield shop
             started = [child.pid for child in launcher.children(recursive=True)]
@@ -123,7 +148,7 @@ def web_shop() -> Iterator[WebShop]:
             launcher.send_signal(signal.SIGINT)
             output, _ = launcher.communicate(timeout=DEADLINE)
     assert launcher.returncode == 130, output
-    assert "Traceback" not in output
+    assert "Traceback" not in output, output
     wait_until(lambda: not any(map(is_alive, started)), "all have ended")
     assert not os.path.exists(addresses["Database"])
 
