@@ -12,8 +12,6 @@ from fastapi.responses import FileResponse, JSONResponse
 from kombu.exceptions import OperationalError
 from pydantic import AfterValidator, BaseModel, Field
 
-from celery_singleton_lock import StoreError
-
 from . import orders
 from .orders import Order
 from .tasks import buy_ticket
@@ -112,7 +110,6 @@ def cancel_order(
 
 
 @web.exception_handler(OperationalError)
-@web.exception_handler(StoreError)
 def redis_is_down(_request: Request, error: Exception) -> JSONResponse:
     """The order is saved but was not sent, so the client has to repeat its request."""
     logger.warning("Could not send an order: %s", error)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from celery import Celery
+from celery import Celery, Task
+from kombu.exceptions import OperationalError
 
+from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
@@ -108,3 +110,26 @@ def test_the_brokers_global_key_prefix_is_prepended_to_lock_keys(server):
 
     assert locks.address.key_prefix == "shop:singleton:"
     locks.store.close()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"base": Task},
+        {},
+        {"lock_scope": "one_in_total"},
+        {"lock_scope": "one_queued_one_running"},
+        {"lock_idempotency_key": "order"},
+        {"lock_debounce": 1, "lock_args": "order"},
+    ],
+    ids=str,
+)
+def test_the_first_call_of_a_process_fails_like_a_plain_one_if_the_broker_is_down(options, nowhere):
+    def buy(order): ...
+
+    with Celery(broker=f"redis://{nowhere}/0", set_as_current=False) as app:
+        app.conf.broker_transport_options = {"max_retries": 0}
+        task = app.task(**{"base": SingletonTask, "shared": False, **options})(buy)
+
+        with pytest.raises(OperationalError):
+            task.apply_async((7,), retry=False)
