@@ -14,8 +14,10 @@ from celery.platforms import EX_UNAVAILABLE
 from ..app.locks import AppLocks
 from ..errors import ConfigurationError, StoreError
 from ..inspection.layout import escaped, with_details
+from ..inspection.typed import InputError
+from ..options.limits import LONGEST, read_duration
 from ..options.names import add_namespace
-from ..text.escaping import LONGEST_TEXT, shorten
+from ..text.escaping import LONGEST_TEXT, short_repr, shorten
 from ..worker.remote_command import may_use_broker, why_no_remote_control
 from .output import NOT_CHECKED, confirm
 
@@ -32,6 +34,22 @@ timeout = click.option(
     metavar="SECONDS",
     help="How long to wait for workers to respond.",
 )
+
+
+def duration(text: str) -> float:
+    """Parse a duration into seconds: ``90``, ``10m``, ``1h 30m``, ``2 weeks``."""
+    seconds = read_duration(text.lower())
+    if seconds is None:
+        raise click.BadParameter(
+            f"{short_repr(text)} is not a duration. Use a value such as 90s, 10m, 2h or 1d"
+        )
+    if not seconds:
+        raise click.BadParameter(
+            f"{short_repr(text)} is too short. Use a duration above zero, such as 90s"
+        )
+    if seconds > LONGEST:
+        raise click.BadParameter(f"{short_repr(text)} is too long. The maximum is 366d")
+    return seconds
 
 
 def _add_queues(ctx: click.Context, _: Any, names: str) -> str:
@@ -88,6 +106,8 @@ class Subcommand(CeleryCommand):
         except click.ClickException as error:  # it may quote whatever was pasted
             lines = (shorten(line, LONGEST_TEXT) for line in error.message.split("\n"))
             error.message = "\n".join(lines)  # type: ignore[misc]
+            if isinstance(error, InputError):
+                raise click.UsageError(error.message, ctx) from error
             raise
         except StoreError as error:
             message = add_namespace(app, str(error))

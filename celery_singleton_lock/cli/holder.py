@@ -8,21 +8,22 @@ import click
 
 from ..inspection.descriptions import (
     describe_overrides,
+    describe_pause,
     describe_rate,
     describe_tenure,
     describe_waiting_count,
     seats_taken,
-    span,
 )
-from ..inspection.layout import with_details
+from ..inspection.layout import capitalized, with_details
 from ..inspection.liveness import BY_RENEWALS, RunStates
 from ..inspection.snapshots import LockSnapshot
+from ..inspection.typed.calls import find_call, similar_lock_hints
 from ..inspection.waiters import describe_waiters, list_waiters
 from ..inspection.waits import describe_last
 from .common import EXIT_FAILURE, Subcommand, as_json, timeout
 from .fleet_warnings import why_locks_may_be_elsewhere
-from .output import echo, echo_json
-from .targets import call_options, find_call, similar_lock_hints
+from .output import echo, echo_guess, echo_json
+from .targets import call_options, typed_call
 
 
 @click.command(
@@ -57,9 +58,10 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
     Exits with 1 if the lock is free, and no such call is queued.
     """  # noqa: D301 - click wants that character
     app = ctx.obj.app
-    call, status = find_call(ctx, task, typed["arguments"])
+    call, status, guess = find_call(app, typed_call(ctx, task, typed["arguments"]))
+    echo_guess(ctx, guess)
     run_states = RunStates.of_all_holders(app, [status], timeout)
-    is_free = not (status.holder or status.pause or status.is_rate_limited)
+    is_free = not status.is_blocked
     line = list_waiters(app, status.key, timeout) if typed["waiting"] else None
     if is_json:
         more = {} if line is None else {"waiters": [waiter._asdict() for waiter in line]}
@@ -77,15 +79,13 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
 
 def _sentences(status: LockSnapshot, run_states: RunStates) -> list[str]:
     """The lines to print about a lock: its holders, pause and limits, and how many runs wait."""
-    pause = status.pause
     limits = [*filter(None, [describe_rate(status)]), *describe_overrides([status])]
-    if not (status.holder or pause or status.is_rate_limited):
+    if not status.is_blocked:
         waiting = [describe_waiting_count(status.waiting)] if status.waiting else []
         return ["The lock is free", *limits, *waiting]
     lines = [seats_taken(status)]
     for row in status.per_holder():
         phrase = describe_tenure(row.holder, row.workflow) if row.holder else ""
-        lines.append(with_details(phrase[:1].upper() + phrase[1:], run_states.describe(row)))
-    if pause:
-        lines.append(f"Paused for another {span(pause.ttl_left or 0.0)} by {pause.worker}")
+        lines.append(with_details(capitalized(phrase), run_states.describe(row)))
+    lines += [capitalized(describe_pause(pause)) for pause in status.pauses]
     return [*filter(None, lines), *limits, describe_waiting_count(status.waiting)]

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from ..inspection import Locks
-from ..inspection.calls import first_queued_calls, reserved_calls
+from ..inspection.calls import call_entries, first_queued_calls
 from ..inspection.descriptions import age, describe_overrides, describe_task
 from ..inspection.layout import escaped, plural
 from ..inspection.liveness import BY_RENEWALS, RunStates, is_alive
@@ -24,12 +24,11 @@ from ..inspection.rows import (
     troubled_first,
 )
 from ..inspection.snapshots import LockSnapshot
+from ..inspection.typed.names import describe_guess, matching_names, names_like
 from ..locking.keys import is_wildcard, lock_name_of
-from .common import Subcommand, as_json, more_queues, timeout
+from .common import Subcommand, as_json, duration, more_queues, timeout
 from .fleet_warnings import why_locks_may_be_elsewhere
-from .lookup import matching_names
 from .output import echo, echo_guess, echo_json
-from .parsing import duration, names_like
 from .tables import Column, cut_middle, cut_start, echo_table
 
 #: The states from the store, and "dead", derived from workers' answers and missed renewals.
@@ -128,7 +127,7 @@ def list_(
     del filters["queues"]  # no filter: the app knows these queues by now
     every, partly_paused = all_locks(Locks(app))
     if filters["state"] == "reserved":
-        every += reserved_calls(app)
+        every += call_entries(app, with_successes=False)
     elif filters["state"] is None:
         every += first_queued_calls(app, every)
     for pause in partly_paused:
@@ -258,8 +257,7 @@ def _meant(
     if exact in known:
         return [exact]
     meant = names_like(typed, sorted(known))
-    if meant:
-        echo_guess(ctx, typed, ", ".join(meant))
+    echo_guess(ctx, describe_guess(typed, meant))
     return meant
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from ..inspection.layout import escaped, in_one_line
-from ..text.escaping import escape, shorten
+from ..text.escaping import escape
 
 #: Where a command's context, and its JSON, have what it could not check.
 NOT_CHECKED = "not_checked"
@@ -26,10 +26,10 @@ def confirm(ctx: click.Context, *lines: str) -> None:
         echo(ctx, *lines)
 
 
-def echo_guess(ctx: click.Context, typed: str, meant: str) -> None:
-    """Print to stderr what was understood, if that is not what the user has typed."""
-    if typed not in (meant, shorten(meant)) and not ctx.obj.quiet:
-        ctx.obj.error(escape(f"Matched {shorten(meant)}"))
+def echo_guess(ctx: click.Context, guess: str) -> None:
+    """Print to stderr what a name or a task id was taken for, unless ``guess`` is empty."""
+    if guess and not ctx.obj.quiet:
+        ctx.obj.error(escape(f"Matched {guess}"))
 
 
 def echo_json(ctx: click.Context, found: Any) -> None:

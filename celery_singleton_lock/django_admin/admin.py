@@ -57,9 +57,14 @@ class _LockList(ChangeList):
         self.can_show_all = False
         self.show_admin_actions = False
         _show_warnings(request, reports)
-        if not rows and self.query.strip():
+        if reports.search_error:
+            messages.error(request, reports.search_error)
+        elif not rows and self.query.strip():
             link = model_admin.link("task", "Look it up as a task id", id=self.query)
-            text = "No lock matches. {}, to find a task that is waiting, queued or finished."
+            text = (
+                "No lock matches. {}, to find a task that is waiting, queued or finished. For the "
+                "lock of one customer, search for the task's name followed by its arguments."
+            )
             messages.info(request, format_html(text, link))
 
 
@@ -98,7 +103,10 @@ class LockAdmin(admin.ModelAdmin):
     list_display_links = None
     list_display = ("lock", "state", "alive", "task", "worker", "age", "ttl", "waiting", "details")
     search_fields = ("key",)  # only makes the admin show its search box
-    search_help_text = "Search by task or lock name, state, a holder's task id, or worker."
+    search_help_text = (
+        'Search for a task and its arguments, such as "report May", or by task or lock name, '
+        "state, a holder's task id, or worker."
+    )
     sortable_by = ()
 
     class Media:

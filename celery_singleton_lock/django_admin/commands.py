@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..app.task_pauses import is_of_task
+from ..errors import Holder
 from ..inspection.descriptions import amount, holder_name, short
 from ..inspection.layout import EscapedLines, suggest
 from ..inspection.snapshots import LockSnapshot
@@ -53,11 +54,14 @@ def for_limits(lock: LockSnapshot) -> Iterator[EscapedLines]:
         yield suggest("To end the override", "limit", target, "--reset")
 
 
-def for_pause(lock: LockSnapshot) -> EscapedLines:
-    """The command that ends the pause of a lock or a whole task, or else one that pauses it."""
-    if lock.pause:
-        return suggest("To end the pause", "resume", _subject(lock, is_of_task(lock.pause)))
+def to_pause(lock: LockSnapshot) -> EscapedLines:
+    """The command that pauses a lock or a whole task."""
     return suggest("To pause it", "pause", _subject(lock), "--for", "10m")
+
+
+def to_resume(lock: LockSnapshot, pause: Holder) -> EscapedLines:
+    """The command that ends this pause, which is the lock's own or that of its whole task."""
+    return suggest("To end the pause", "resume", _subject(lock, is_of_task(pause)))
 
 
 def _subject(lock: LockSnapshot, is_whole_task: bool = False) -> str:

@@ -30,7 +30,7 @@ from ..inspection.descriptions import (
     describe_waiting_count,
     seats_taken,
 )
-from ..inspection.layout import EscapedLines, lines, plural
+from ..inspection.layout import EscapedLines, capitalized, in_one_line, lines, plural
 from ..inspection.liveness import RENEWS, RUNS, RunStates, is_alive
 from ..inspection.remote import IS_BROKER_DOWN, call_with_timeout, fetch_arguments
 from ..inspection.rows import (
@@ -44,14 +44,17 @@ from ..inspection.rows import (
     troubled_first,
 )
 from ..inspection.snapshots import LockSnapshot, lock_snapshot
+from ..inspection.typed import InputError
+from ..inspection.typed.calls import FoundCall, find_call, split_call
+from ..inspection.typed.names import matching_names
+from ..inspection.typed.parsing import parse_call
 from ..inspection.waiters import describe_waiters, list_waiters
 from ..inspection.waits import describe_last
-from ..inspection.why.search import Search
-from ..inspection.why.task_ids import task_ids
+from ..inspection.why.questions import explain, explain_run
 from ..inspection.why.wanted import WantedRun
-from ..locking.keys import is_queued_key, is_wildcard, lock_of_call, lock_told_by
+from ..locking.keys import is_queued_key, is_wildcard, lock_name_of, lock_of_call, lock_told_by
 from ..options.names import add_namespace
-from ..text.escaping import escape, shorten, strip_quotes
+from ..text.escaping import LONGEST_TEXT, escape, shorten, strip_quotes
 from ..worker.brokers.access import has_broker, is_broker_spared, spare_broker
 from ..worker.remote_command import why_no_remote_control
 from . import commands
@@ -109,6 +112,7 @@ class Reports:
 
     Attributes:
         warnings: What could not be checked, and other things to show above the page.
+        search_error: Why the call that a search names could not be looked up.
 
     Raises:
         ConfigurationError: A lock option is wrong, or this process cannot look at the locks.
@@ -126,12 +130,15 @@ class Reports:
         self._seconds = seconds
         self._with_arguments = with_arguments
         self.warnings: list[str] = []
+        self.search_error = ""
+        self._has_checked_workers = False
         if cause := why_no_remote_control(app):
             self._warn(f"Holders are judged only by their lock renewals, because {cause}.")
 
     def rows(self, search: str) -> tuple[list[Row], int]:
-        """The locks that match all words of ``search``, and how many there are in all.
+        """The locks that match all words of ``search``, and how many are in use.
 
+        If it names a task and arguments, that is the lock of this call, even if it is free.
         Dead ones come first, then the silent and the paused ones. Within each, the oldest do.
         """
         found, partly_paused = all_locks(self._locks)
@@ -145,7 +152,33 @@ class Reports:
             text = _searched_text(lock, row, arguments) if words else ""
             if all(word in text for word in words):
                 rows.append(row)
+        # "sync dead" is a filter. But "sync 17" is not, just because a digest has a 17 in it.
+        is_filter = not words or any(_has_words(row, words[1:]) for row in rows)
+        if not is_filter and (call := self._find_call(search, found)):
+            row = _make_row(call.lock, states, arguments)
+            rows = [row._replace(arguments=row.arguments or escape(shorten(call.call.shown)))]
+        if self.search_error:  # the words may still be some of a holder's arguments
+            rows = [
+                row for row in rows if all(word in row.arguments.casefold() for word in words[1:])
+            ]
         return sorted(rows, key=lambda row: _COLOURS.index(row.colour)), len(found)
+
+    def _find_call(self, search: str, found: Sequence[LockSnapshot]) -> FoundCall | None:
+        """The call that a search names, if it begins with a task or a lock and has arguments."""
+        in_use = {lock_name_of(lock.key) for lock in found}
+        try:
+            typed = split_call(search)
+            name, _, _ = parse_call(typed.name)
+            is_named = matching_names(self._app, name, in_use, any_part=True)
+            if not (is_named and typed.has_arguments(self._app)):
+                return None
+            if self._with_arguments:  # or anybody could find out a lock's arguments by guessing
+                return find_call(self._app, typed)
+            cause = "You need the permission view_lock_arguments"
+        except InputError as error:
+            cause = in_one_line(error.message)
+        self.search_error = escape(shorten(f"Could not search by arguments. {cause}", LONGEST_TEXT))
+        return None
 
     def whole_key(self, shown: str) -> str:
         """The key in a link. A long one is shortened there, because web servers limit URLs."""
@@ -161,7 +194,6 @@ class Reports:
         if lock_told_by(key, self._locks.key_prefix) != key:
             return None
         lock = lock_snapshot(self._locks, key)
-        pause = f"It is {describe_pause(lock.pause)}" if lock.pause else "Not paused"
         limits = seats_taken(lock), describe_rate(lock), *describe_overrides([lock])
         sections = {
             "Tasks that take this lock": [Entry(lines(*(task.task_name for task in lock.tasks)))],
@@ -173,31 +205,26 @@ class Reports:
             ],
             "Waiting": [] if is_wildcard(key) else list(self._waiters(lock)),
             "Limits": [Entry(lines(*limits, *commands.for_limits(lock)))],
-            "Pause": [] if is_queued_key(key) else [Entry(lines(pause, commands.for_pause(lock)))],
+            "Pause": [] if is_queued_key(key) else _pauses(lock),
         }
         return {
             title: entries for title, entries in sections.items() if entries and entries[0].text
         }
 
     def task(self, typed: str) -> Entry:
-        """What ``why`` says about a task id."""
-        ids = [typed]
-        with suppress(ValueError):  # an id can look like several
-            ids = task_ids(typed)
-        run = WantedRun(self._app, ids, self._seconds)
+        """What ``why`` says about a task id, or about the name of a task."""
 
         def look() -> str:
-            search = Search(self._app, run)
             try:
-                if IS_BROKER_DOWN.get():  # the result backend may well be the same server
-                    answer = search.in_store()
-                    return answer.text if answer else "It neither holds a lock nor waits for one"
-                return (search.answer() or search.answer_to_prefix() or search.nowhere()).text
-            except CeleryCommandException as error:  # says what is down, or which ids match
-                return lines(*str(error).splitlines())
+                return explain(self._app, typed, self._seconds).text
+            except InputError:  # an id can look like several
+                return explain_run(self._app, WantedRun(self._app, [typed], self._seconds)).text
 
-        text = self._ask(look, needs_results=True)
-        return Entry(lines(text, commands.for_task(run.task_id)))
+        try:
+            text = self._ask(look, needs_results=True)
+        except CeleryCommandException as error:  # says what is down, or which ids match
+            text = lines(*str(error).splitlines())
+        return Entry(lines(text, commands.for_task(typed)))
 
     def _holders(self, lock: LockSnapshot) -> Iterator[Entry]:
         """An entry for each holder, first for those that need attention."""
@@ -207,10 +234,9 @@ class Reports:
             if row.holder is None:
                 yield Entry(lines("Nobody holds this lock"))
                 return
-            phrase = describe_tenure(row.holder, row.workflow)
             task_id = row.holder.task_id
             text = lines(
-                phrase[:1].upper() + phrase[1:],
+                capitalized(describe_tenure(row.holder, row.workflow)),
                 states.describe(row) or _IS_ALIVE.get(states.of(row), ""),
                 f"Arguments: {arguments[task_id]}" if task_id in arguments else "",
                 *commands.for_holder(row),
@@ -231,7 +257,7 @@ class Reports:
         listed = self._ask(lambda: list_waiters(self._app, lock.key, self._seconds))[:MOST_LISTED]
         for waiter in listed:
             yield Entry(lines(*map(str.strip, describe_waiters([waiter], 0))), waiter.task_id)
-        if (rest := lock.waiting - sum(1 + waiter.behind for waiter in listed)) > 0:
+        if listed and (rest := lock.waiting - sum(1 + waiter.behind for waiter in listed)) > 0:
             yield Entry(lines(f"And {rest} more behind these, on workers or in the broker"))
 
     def _ask_about_holders(self, found: Sequence[LockSnapshot]) -> tuple[RunStates, dict[str, str]]:
@@ -239,6 +265,9 @@ class Reports:
 
         def ask() -> tuple[RunStates, dict[str, str]]:
             states = RunStates.of_all_holders(self._app, found, self._seconds)
+            if not self._has_checked_workers:  # once a page, because it may take a whole timeout
+                self._has_checked_workers = True
+                self._warn(states.describe_missing_workers())
             # Only workers that have just answered, or a dead one would be waited for twice.
             holders = (one for status in found for one in status.per_holder())
             running = [row.holder for row in holders if states.of(row) == RUNS]
@@ -280,8 +309,17 @@ class Reports:
         return without_broker.run(question)
 
     def _warn(self, text: str) -> None:
-        if text not in self.warnings:
+        if text and text not in self.warnings:
             self.warnings.append(text)
+
+
+def _pauses(lock: LockSnapshot) -> list[Entry]:
+    """An entry for each pause of the lock, or else one that says how to pause it."""
+    entries = [
+        Entry(lines(f"It is {describe_pause(pause)}", commands.to_resume(lock, pause)))
+        for pause in lock.pauses
+    ]
+    return entries or [Entry(lines("Not paused", commands.to_pause(lock)))]
 
 
 def _make_row(lock: LockSnapshot, states: RunStates, arguments: dict[str, str]) -> Row:
@@ -303,6 +341,12 @@ def _make_row(lock: LockSnapshot, states: RunStates, arguments: dict[str, str]) 
     cells = *row_cells(shown, states), alive, "; ".join(details), its_arguments
     key = lock_of_call(lock.key) or lock.key  # a queued call is on the page of its lock
     return Row(key, *map(escape, (*cells, row_colour(shown, states) or "plain")))
+
+
+def _has_words(row: Row, words: Sequence[str]) -> bool:
+    """Whether each is a word of the row's state, or the whole name of its worker or its task id."""
+    cells = f"{row.state.replace(',', '')} {row.worker} {row.task_id}"
+    return set(words) <= set(cells.casefold().split())
 
 
 def _searched_text(lock: LockSnapshot, row: Row, arguments: dict[str, str]) -> str:

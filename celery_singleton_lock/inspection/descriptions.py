@@ -68,6 +68,11 @@ def describe_waiting_count(waiting: int) -> str:
     return few.get(waiting, f"{waiting} tasks are waiting")
 
 
+def describe_no_worker(seconds: float) -> str:
+    """The sentence for workers that have all been silent for so long."""
+    return f"No worker is running, or none responded within {seconds:g} s"
+
+
 def holder_name(holder: Holder) -> str:
     """Its task id. Holders of manual locks have none, and may share a process, but no lease."""
     return escape(holder.task_id) or f"lease:{holder.fencing_token}"

@@ -90,6 +90,11 @@ def reworded(text: str, change: Callable[[str], str]) -> str:
     return _make_lines([*map(change, text.facts)], [*map(change, text.remedies)])
 
 
+def capitalized(phrase: str) -> str:
+    """The phrase as the start of a sentence. ``str.capitalize`` would change the names in it."""
+    return phrase[:1].upper() + phrase[1:]
+
+
 def plural(count: int, noun: str) -> str:
     """``1 lock``, ``2 locks``."""
     return f"{count} {noun}{'' if count == 1 else 's'}"

@@ -16,9 +16,9 @@ from ..locking.stores.workflows import WorkflowStatus
 from ..options.parsing import named_lock_options
 from ..worker.remote_command import why_no_remote_control
 from . import Locks
-from .descriptions import as_data, describe_steps, span
+from .descriptions import as_data, describe_no_worker, describe_steps, span
 from .layout import lines
-from .remote import ask_workers
+from .remote import ask_workers, is_any_worker_running
 from .snapshots import LockSnapshot
 from .workflows import WAITS, find_queued_steps
 
@@ -52,6 +52,7 @@ class RunStates:
 
     def __init__(self, app: Any, found: Iterable[LockSnapshot], seconds: float) -> None:
         self._app = app
+        self._seconds = seconds
         #: Lock name → the ttls of the tasks that have it.
         self._ttls: dict[str, list[float]] = {}
         for task in tasks_that_lock(app):
@@ -132,6 +133,12 @@ class RunStates:
     def of_all_holders(cls, app: Any, found: Iterable[LockSnapshot], seconds: float) -> RunStates:
         """Ask about each holder of these locks."""
         return cls(app, [one for status in found for one in status.per_holder()], seconds)
+
+    def describe_missing_workers(self) -> str:
+        """A sentence if no worker responds at all. Asks them, unless that of a holder just has."""
+        if self._answers or is_any_worker_running(self._app, self._seconds) is not False:
+            return ""
+        return describe_no_worker(self._seconds)
 
     def as_data(self, status: LockSnapshot) -> dict[str, Any]:
         """A lock for the JSON output, with ``is_alive`` for each holder."""

@@ -100,6 +100,16 @@ def ask_workers(
         return broadcast(app, connection, command, seconds, workers, arguments)
 
 
+def is_any_worker_running(app: Any, seconds: float) -> bool | None:
+    """Whether a worker responds; ``None`` if none can be asked. It takes the whole ``seconds``."""
+    if why_no_remote_control(app):
+        return None
+    try:
+        return bool(ask_workers(app, "active_queues", seconds))
+    except CeleryCommandException:  # the broker is down
+        return None
+
+
 def fetch_arguments(app: Any, holders: Iterable[Holder | None], seconds: float) -> dict[str, str]:
     """Task id → the arguments of its run, as its worker shows them, which respects ``argsrepr``."""
     workers = [

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import NamedTuple
 
-from ..app.task_pauses import TaskPause, find_task_pauses, is_lock
+from ..app.task_pauses import TaskPause, find_task_pauses, is_lock, is_of_task
 from ..errors import Holder
-from ..locking.keys import is_wildcard, lock_name_of, wildcard_key
+from ..locking.keys import is_wildcard, lock_name_of, wildcard_key, wildcard_of
 from ..locking.stores.base import LockStatus, Seat
 from ..locking.stores.limits import Limits, Override, RateUse, limit_in_force
 from ..locking.stores.terms import PLAIN
@@ -26,9 +26,11 @@ class LockSnapshot(NamedTuple):
         waiting: How many runs wait for the lock.
         pause: Who has paused it.
         seats: All holders, the oldest first.
-        limits: Its rates and overrides. Only :func:`with_limits` fills in this and ``tasks``.
+        limits: Its rates and overrides. Only :func:`with_limits` fills in this, ``tasks`` and
+            ``task_pause``.
         tasks: The options of the tasks that have its lock name.
         workflows: Of those holders that are workflows.
+        task_pause: A shorter pause of its whole task, which ``pause`` would hide.
     """
 
     key: str
@@ -39,6 +41,12 @@ class LockSnapshot(NamedTuple):
     limits: Limits = Limits()
     tasks: Sequence[LockOptions] = ()
     workflows: Sequence[WorkflowStatus] = ()
+    task_pause: Holder | None = None
+
+    @property
+    def pauses(self) -> list[Holder]:
+        """Its own pause and that of its task. The store hides its own if that ends first."""
+        return [pause for pause in (self.pause, self.task_pause) if pause]
 
     @property
     def workflow(self) -> WorkflowStatus | None:
@@ -129,6 +137,11 @@ class LockSnapshot(NamedTuple):
         """Whether runs have it, wait for it, or have started within the period of its rate."""
         return bool(self.holder or self.waiting or any(use.used for use in self.limits.rates))
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it has a holder or a pause, or its rate allows no start."""
+        return bool(self.holder or self.pause or self.is_rate_limited)
+
     def about(self, holder: Holder) -> LockSnapshot:
         """This lock with that holder as it is now; with ``None`` if it is no holder any more."""
         return self._replace(
@@ -161,11 +174,16 @@ def _snapshot(
 
 
 def with_limits(locks: Locks, found: Iterable[LockSnapshot]) -> list[LockSnapshot]:
-    """Ask the store for the rates and overrides of those locks that can have any."""
+    """Ask the store for the rates, overrides and second pauses of the locks that can have any."""
     tasks_with_lock_name = cache(locks._task_pauses.tasks_with_lock_name)
-    found = [
-        status._replace(tasks=tasks_with_lock_name(lock_name_of(status.key))) for status in found
-    ]
+    pause_of_task = cache(locks._task_pauses.over)
+
+    def with_tasks(status: LockSnapshot) -> LockSnapshot:
+        if status.pause and not is_of_task(status.pause):
+            status = status._replace(task_pause=pause_of_task(wildcard_of(status.key)))
+        return status._replace(tasks=tasks_with_lock_name(lock_name_of(status.key)))
+
+    found = list(map(with_tasks, found))
     keys = [status.key for status in found if not _is_plain(status)]
     by_key = dict(zip(keys, locks.limits(keys), strict=True))
     return [status._replace(limits=by_key.get(status.key, Limits())) for status in found]
@@ -181,29 +199,14 @@ def lock_snapshot(locks: Locks, key: str) -> LockSnapshot:
     return with_limits(locks, with_seats(locks, [locks.status(key)]))[0]
 
 
-def all_snapshots(locks: Locks) -> list[LockSnapshot]:
-    """All locks that are in use, without their rates and overrides."""
-    return with_seats(locks, locks)
+def survey(locks: Locks) -> tuple[list[LockStatus], list[TaskPause], list[LockSnapshot]]:
+    """Look through the store once.
 
-
-class Survey(NamedTuple):
-    """What one look through the store has found.
-
-    Attributes:
-        statuses: The locks without their seats, which cost a script for each lock.
-        pauses: The pauses of whole tasks.
-        limited_tasks: A lock with the digest ``*`` for each task that has an override as a whole.
+    Returns the locks without their seats, which cost a script for each lock; the pauses of whole
+    tasks; and a lock with the digest ``*`` for each task that has an override as a whole.
     """
-
-    statuses: list[LockStatus]
-    pauses: list[TaskPause]
-    limited_tasks: list[LockSnapshot]
-
-
-def survey(locks: Locks) -> Survey:
-    """Look through the store once."""
     found = list(locks._statuses())
     names = sorted({lock_name_of(status.key) for status in found if is_wildcard(status.key)})
     tasks = (LockSnapshot(wildcard_key(locks.key_prefix, name), None) for name in names)
     limited = [task for task in with_limits(locks, tasks) if task.overrides]
-    return Survey(list(filter(is_lock, found)), find_task_pauses(found), limited)
+    return list(filter(is_lock, found)), find_task_pauses(found), limited

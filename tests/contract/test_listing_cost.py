@@ -7,10 +7,7 @@ from contextlib import closing
 import pytest
 
 from celery_singleton_lock import locks, prometheus
-from celery_singleton_lock.inspection.calls import (
-    first_queued_calls,
-    reserved_calls,
-)
+from celery_singleton_lock.inspection.calls import call_entries, first_queued_calls
 from celery_singleton_lock.inspection.rows import all_locks
 from celery_singleton_lock.locking.stores import store_from_url
 from support.contract.box_office import BoxOffice
@@ -23,7 +20,7 @@ LOOKS = {
     "Prometheus": (lambda app: list(prometheus._Watch(app).collect()), False),
     "list, and the admin page": (lambda app: all_locks(locks(app))[0], False),
     "list, for queued orders": (lambda app: first_queued_calls(app, []), True),
-    "list --state reserved": (lambda app: list(reserved_calls(app)), True),
+    "list --state reserved": (lambda app: list(call_entries(app, with_successes=False)), True),
 }
 
 

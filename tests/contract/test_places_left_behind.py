@@ -135,7 +135,8 @@ def test_an_unresponsive_worker_is_queried_only_once(app, key, singleton_says):
 
     singleton_says("why", "run")
 
-    assert sum(THERE in call.args[0] for call in app.control.inspect.call_args_list) == 1
+    asked = [call.args[0] for call in app.control.inspect.call_args_list]
+    assert asked == [[THERE], None, [HERE]]  # then whether any worker is running, and the holder's
 
 
 def test_other_workers_are_not_queried_if_the_runs_own_worker_has_it(

@@ -19,8 +19,11 @@ import pytest
 
 from celery_singleton_lock import ConfigurationError
 from celery_singleton_lock.body.back_off import _retry_after_seconds
-from celery_singleton_lock.cli import lookup, parsing
+from celery_singleton_lock.cli.common import duration
 from celery_singleton_lock.features.workflow.header import parse_workflow, read_step_header
+from celery_singleton_lock.inspection.typed import names, parsing
+from celery_singleton_lock.inspection.typed.calls import split_call
+from celery_singleton_lock.inspection.typed.task_ids import task_ids
 from celery_singleton_lock.locking import keys
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import LockStatus
@@ -110,13 +113,14 @@ OF_TEXTS = {
     "URL": (partial(store_from_url, origin="It"), URLS),
     "key": (lambda text: keys.lock_told_by(f"{{1}}:1:{text}", ""), PASTED),
     "topic": (topics_overlap, ["#.", "*.", "a.", "."]),
-    "typed duration": (parsing.duration, TIMES),
-    "task id": (parsing.parse_task_ids, PASTED),
-    "name": (partial(parsing.names_like, known=["shop.buy"]), PASTED),
-    "lock": (lambda text: lookup.match_locks(text, [LockStatus(KEY, None, 0)], ""), PASTED),
+    "typed duration": (duration, TIMES),
+    "task id": (task_ids, PASTED),
+    "name": (partial(names.names_like, known=["shop.buy"]), PASTED),
+    "lock": (lambda text: names.match_locks(text, [LockStatus(KEY, None, 0)], ""), PASTED),
     "--args": (parsing.parse_args, CODE),
     "word": (parsing.parse_word, CODE),
     "--kwargs": (parsing.parse_kwargs, CODE),
+    "search": (lambda text: split_call(f"f {text}"), ["-a ", "-k=", "--header ", "a ", *CODE]),
     "call": (lambda text: parsing.parse_call(f"f{text})"), ["(", "(1", "(0x", *CODE]),
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from contextlib import ExitStack
 from statistics import median
 from uuid import uuid4
@@ -114,6 +115,8 @@ def test_the_pages_show_each_kind_of_lock_to_those_who_have_the_permission(site)
         assert "acme" not in page_with(viewer, path, "w1@shop").source
     page_with(viewer, link, "confirms that it is running")
     assert viewer.get(LOCKS, q="acme").rows == []
+    refused = viewer.get(LOCKS, q="export acme")
+    assert (refused.rows, "need the permission view_lock_arguments" in refused.text) == ([], True)
 
     paths = (LOCKS, link, f"{TASK}?id=export-1")
     for name in ("staff", "only_arguments"):
@@ -163,6 +166,27 @@ def paste(site):
         return visitor.get(link).text
 
     return paste
+
+
+def test_without_a_worker_a_search_finds_a_customers_lock_and_both_its_pauses(site, paste):
+    visitor = site.visitor("on_call")
+    holder = site.paste("celery -A admin_site singleton holder shop.export acme", "--json")
+    site.locks.pause(json.loads(holder.stdout)["key"], 3600, "broken")
+    site.locks.pause("shop.export", 600, "migration")
+
+    found = visitor.get(LOCKS, q="export acme")
+
+    assert [(row["arguments"], row["state"]) for row in found.rows] == [("'acme'", "paused")]
+    assert "No worker is running" in found.text
+    page = visitor.get(found.link(found.rows[0]["lock"]))
+    assert all(text in page.text for text in ("No worker is running", "broken", "migration"))
+    text = paste(found.rows[0]["lock"], " resume ")
+    assert ("broken" in text, "migration" in text) == (False, True)
+    by_name = visitor.get(visitor.get(LOCKS, q="shop.backup").link("Look it up"))
+    assert "No task holds or is waiting for a lock of shop.backup" in by_name.text
+    for search in (f"export {shlex.quote(SCRIPT)}", f"render 1 2 --kwargs {shlex.quote(SCRIPT)}"):
+        page = visitor.get(LOCKS, q=search)
+        assert ("<img src=x" in page.text, "<img src=x" in page.source) == (True, False)
 
 
 def test_a_queued_call_is_shown_and_its_command_releases_it(site, paste):
@@ -297,7 +321,7 @@ def test_in_a_browser_staff_see_nothing_without_permission_and_scripts_are_only_
 
 def test_a_laptop_shows_the_arguments_and_dead_locks_first_under_a_strict_policy(site, stack):
     browser = stack.enter_context(browser_or_skip())
-    browser.set_window_size(1366, 768)
+    browser.set_window_size(1280, 720)
     fill(site)
     site.send("shop.export", str(uuid4()), "a_long_name_" * 9)
     doomed = site.start_worker(name="w2", queue="other")
@@ -314,7 +338,7 @@ def test_a_laptop_shows_the_arguments_and_dead_locks_first_under_a_strict_policy
     load_until(browser, site.origin + LOCKS, "a_long_name_")
     overflow = "const box = document.querySelector('.results'); "
     assert browser.execute_script(f"{overflow} return box.scrollWidth - box.clientWidth") == 0
-    assert max(cell.rect["x"] + cell.rect["width"] for cell in cells("arguments")) < 1366
+    assert max(cell.rect["x"] + cell.rect["width"] for cell in cells("arguments")) < 1280
 
     browser.find_element("partial link text", "shop.export").click()
     code = wait_until(lambda: browser.find_elements("css selector", "#content code"), "commands")

@@ -111,7 +111,7 @@ def test_why_does_not_trust_the_place_of_a_killed_worker(line_up, our_app, priva
             client.restore(key, 0, line[key], replace=True)
 
     # Then why says what becomes of the run
-    assert "is not responding. If it has crashed, the broker will redeliver the task" in why()
+    assert "If that worker has crashed, the task waits until you start a worker" in why()
 
 
 @ORDER

@@ -8,8 +8,10 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from celery import states
+from celery.exceptions import TaskRevokedError
 
 from ...app.commands import celery_command
+from ...callers.outcomes import DISCARDED
 from ...errors import Holder, LeaseLostError, LockHeldError
 from ...locking.keys import lock_of_call
 from ...locking.stores.base import Waiter
@@ -44,6 +46,8 @@ DOUBTS = {
     GONE: "That worker responds, but no longer has this task. Try again in a few seconds",
     UNKNOWN: "Could not ask that worker, because the broker is unreachable or returned an error",
 }
+#: In place of a promise to redeliver a task, because only a running worker does that.
+UNTIL_A_WORKER_STARTS = "If that worker has crashed, the task waits until you start a worker"
 NOT_FOUND = "Task not found"
 _NO_TRACE = "It may have finished without storing a result, or was never published to this broker"
 _WHOLE_ID = "To find a task that has finished, pass its full id"
@@ -56,21 +60,29 @@ _REPLACED = {
     WANTED_BY_NEWER: "{outcome} because the newer task {newer} replaced it",
     INTERRUPTED_BY: "The task was interrupted by the newer task {newer}",  # it has run
 }
+#: The text of a ``TaskRevokedError`` → why the task was revoked.
+_REVOKED = {
+    DISCARDED: "'singleton discard' removed it, or an earlier step of its chain, from a line",
+    "expired": "it expired before it could start",
+    "terminated": "it was terminated",
+}
 
 
 class Answer(NamedTuple):
-    """What became of a run.
+    """What became of a run, or who has some locks.
 
     Attributes:
         state: In one word, for programs.
         text: For people: a line that answers, then indented details, then any commands to paste.
             Users' text in it is escaped. Extend it with ``with_details``.
         more: Further facts, for programs.
+        guess: The task id or name that the question was taken for, if that is not what was typed.
     """
 
     state: str
     text: str
     more: dict[str, Any]
+    guess: str = ""
 
 
 class Fetched(NamedTuple):
@@ -128,8 +140,8 @@ def has_lock(status: LockSnapshot, who: Holder, seconds: float, finding: str) ->
         what = f"a seat of {lock}" if status.is_shared else lock
         head = f"The task has run, and {what} stays locked for another {left}"
         details = ("That is either for the task's retry or because of lock_min_hold_from_start",)
-    paused = f"The lock is paused by {status.pause.worker}" if status.pause else ""
-    return with_details(head, *details, paused)
+    paused = [f"The lock is paused by {pause.worker}" for pause in status.pauses]
+    return with_details(head, *details, *paused)
 
 
 def as_step(answer: Answer, workflows: Sequence[tuple[LockSnapshot, str]]) -> Answer:
@@ -238,9 +250,11 @@ def ended(state: str, value: Any) -> Answer:
         more = {"holder": value.holder and vars(value.holder)}
         return Answer("skipped" if state == states.REVOKED else "failed", text, more)
     raised = f" ({type(value).__name__})" if state == states.FAILURE else ""
-    return Answer(
-        "ended", lines(f"The task finished with state {state}{raised}"), {"result": state}
+    cause = _REVOKED.get(str(value)) if isinstance(value, TaskRevokedError) else None
+    text = with_details(
+        f"The task finished with state {state}{raised}", f"Reason: {cause}" if cause else ""
     )
+    return Answer("ended", text, {"result": state})
 
 
 def unfinished(state: str, value: Any, workers: list[str] | None, can_read_queues: bool) -> Answer:
@@ -271,15 +285,18 @@ def unfinished(state: str, value: Any, workers: list[str] | None, can_read_queue
     return Answer("started", with_details(head, stored, elsewhere, cause), more)
 
 
-def queued(message: Message, read_by: list[str] | None) -> Answer:
+def queued(message: Message, read_by: list[str] | None, has_no_workers: bool) -> Answer:
     """The answer for a run whose message is in the broker.
 
     ``read_by`` are the workers that consume its queue; ``None`` if no worker can be asked.
     """
     more = {**message._asdict(), "read_by": read_by or []}
     if message.due_in is not None:
+        head = "A worker has fetched the task, but has not acknowledged it"
+        if has_no_workers:
+            return Answer("unacknowledged", with_details(head, UNTIL_A_WORKER_STARTS), more)
         text = with_details(
-            "A worker has fetched the task, but has not acknowledged it",
+            head,
             "" if read_by is None else "None of the workers that responded has it",
             f"If that worker has crashed, the broker will redeliver it in {span(message.due_in)}",
         )

@@ -24,7 +24,7 @@ from ..descriptions import MOST_NAMED, age, as_data, short
 from ..layout import lines, remedy, singleton_command, with_details
 from ..liveness import DEAD, SILENT, RunStates, is_alive
 from ..queues import Message, Queues
-from ..snapshots import LockSnapshot, all_snapshots, lock_snapshot, with_limits
+from ..snapshots import LockSnapshot, lock_snapshot, with_limits, with_seats
 from ..workflows import workflows_with_step
 from .answers import (
     Answer,
@@ -181,7 +181,7 @@ class Search:
 
     def in_store(self) -> Answer | None:
         """Look for the run in the lock store: it may hold a lock, or wait in line."""
-        found = all_snapshots(self._locks)
+        found = with_seats(self._locks, self._locks)
         self._found = found
         self._run.ids_in_store = [holder.task_id for status in found for holder in status.holders]
         by_state = {
@@ -280,10 +280,10 @@ class Search:
         if message.state == "scheduled" and policy and policy.remark_on_delay:
             text = with_details(text, policy.remark_on_delay)
         # in_store() has not found the run, so it has no lock in the store that we ask.
-        if message.state == "active" and message.about.get("name") in _task_names(self._app):
+        if message.state == "active" and task in tasks_that_lock(self._app):
             check = remedy("To see where its worker stores locks", singleton_command("doctor"))
             text = with_details(text, "It holds no lock in this lock store", check)
-        if status and _is_blocked(status):
+        if status and status.is_blocked:
             is_led = self._run.has_ancestor_in(status.holders, message.worker)
             text = with_details(
                 text,
@@ -357,7 +357,7 @@ class Search:
             )
             ahead = (message.ahead or 0) + sum(1 + w.behind for w in self._locks.line(status.key))
             return with_outlook(answer, status, None if read_by == [] else ahead)
-        return queued(message, read_by)
+        return queued(message, read_by, self._run.has_no_workers)
 
     def _queues(self) -> tuple[dict[str, list[str]], list[str]]:
         """Queue → the workers that consume it; and all queues that are known."""
@@ -370,11 +370,3 @@ class Search:
     def _can_read_queues(self) -> bool:
         """Whether the broker shows its messages. If not, nobody knows whether one is lost."""
         return Queues(self._app).can_be_read()
-
-
-def _task_names(app: Any) -> list[str]:
-    return [task.name for task in tasks_that_lock(app)]
-
-
-def _is_blocked(status: LockSnapshot) -> bool:
-    return bool(status.holder or status.pause or status.is_rate_limited)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Any
 
 from ...errors import Holder
 from ...worker.remote_command import COMMAND, why_no_remote_control
-from ..remote import ask_workers
+from ..remote import ask_workers, is_any_worker_running
 
 
 class WantedRun:
@@ -49,6 +50,13 @@ class WantedRun:
         if self.workers is None and self.can_ask:
             self.workers = list(answers)
         return answers
+
+    @cached_property
+    def has_no_workers(self) -> bool:
+        """Whether all workers were asked, by the search or else now, and none has answered."""
+        if self.workers is None:
+            return is_any_worker_running(self._app, self.seconds) is False
+        return not self.workers
 
     def ask(self, workers: list[str] | None, **question: Any) -> dict[str, Any]:
         """Send our own remote command to these workers, or to all, and return their answers."""

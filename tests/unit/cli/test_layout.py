@@ -49,8 +49,6 @@ def test_why_ends_with_the_command_that_ends_a_pause(
 
     said = singleton_says("why", asked)[1]
 
-    if asked == "buy" and is_whole_task:  # the task's pause comes before its locks
-        said = said.partition("\nbuy:")[0]
     assert singleton_says(*pasted(said))[0] == 0
     assert store.status(key).pause is None
 

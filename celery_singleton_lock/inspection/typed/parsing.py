@@ -1,7 +1,4 @@
-"""Finds out what people mean by what they type, or paste out of logs, lists and code.
-
-Nothing here asks the store or a worker. The verbs check what is not certain.
-"""
+"""Reads the arguments of a call, as people type them or paste them out of logs and code."""
 
 from __future__ import annotations
 
@@ -9,72 +6,17 @@ import ast
 import itertools
 import json
 import re
-from collections.abc import Iterable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
-import click
-
-from ..inspection.why.task_ids import task_ids
-from ..options.limits import LONGEST, read_duration
-from ..text.escaping import short_repr, shorten, strip_quotes
+from ...text.escaping import short_repr, strip_quotes
+from . import InputError
 
 _CURLY = str.maketrans("\u2018\u2019\u201c\u201d", "''\"\"")
 #: The ``order.sku=`` in a call.
 _FIELD_KEYWORD = re.compile(r"[(,]\s*\w+\.[\w.@$-]+\s*=")
-
-
-def duration(text: str) -> float:
-    """Parse a duration into seconds: ``90``, ``10m``, ``1h 30m``, ``2 weeks``."""
-    seconds = read_duration(text.lower())
-    if seconds is None:
-        raise click.BadParameter(
-            f"{short_repr(text)} is not a duration. Use a value such as 90s, 10m, 2h or 1d"
-        )
-    if not seconds:
-        raise click.BadParameter(
-            f"{short_repr(text)} is too short. Use a duration above zero, such as 90s"
-        )
-    if seconds > LONGEST:
-        raise click.BadParameter(f"{short_repr(text)} is too long. The maximum is 366d")
-    return seconds
-
-
-def parse_task_ids(text: str) -> list[str]:
-    """Candidates for the task id in a pasted text. A text with several is a usage error."""
-    try:
-        return task_ids(text)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
-
-
-def names_like(text: str, known: Iterable[str]) -> list[str]:
-    """The names in ``known`` that the text may mean, by the first of these rules that applies.
-
-    The name itself, whole or shortened; a name that a terminal has cut in the middle; the name in
-    other case; the last part, as ``report`` of ``shop.report``; any part.
-    """
-    known = list(known)
-    wanted = strip_quotes(text, strip_punctuation=True)
-    if text in known:
-        return [text]
-    if shortened := [name for name in known if shorten(name) == wanted and name != wanted]:
-        return shortened
-    start, is_cut, end = wanted.replace("...", "\u2026").partition("\u2026")
-    if is_cut and start and end:  # as a narrow terminal shows it
-        return [name for name in known if name.startswith(start) and name.endswith(end)]
-    same = [name for name in known if name.casefold() == wanted.casefold()]
-    part = wanted.replace("\u2026", "...").strip(".").casefold()  # a terminal may have cut an end
-    if same or not part:
-        return same
-    ends = [name for name in known if _has_last_part(name.casefold(), part)]
-    return ends or [name for name in known if part in name.casefold()]
-
-
-def _has_last_part(name: str, part: str) -> bool:
-    return name == part or name.endswith((f".{part}", f"@{part}"))
 
 
 def parse_value(text: str) -> Any:
@@ -153,7 +95,7 @@ def parse_kwargs(text: str) -> dict[str, Any]:
     """Keyword arguments: ``{"month": "May"}``, ``{'month': 'May'}``, ``month=May``.
 
     Raises:
-        click.BadParameter: It is nothing of the kind.
+        InputError: It is nothing of the kind.
     """
     value = parse_value(text)
     if isinstance(value, dict) and all(isinstance(name, str) for name in value):
@@ -166,9 +108,7 @@ def parse_kwargs(text: str) -> dict[str, Any]:
         if all(len(pair) == 2 and strip_quotes(pair[0]).isidentifier() for pair in pairs):
             return {strip_quotes(name): parse_value(strip_quotes(given)) for name, given in pairs}
     example = """'{"month": "May"}'"""
-    raise click.BadParameter(
-        f"{short_repr(text)} is not a JSON object. Use a value such as {example}"
-    )
+    raise InputError(f"{short_repr(text)} is not a JSON object. Use a value such as {example}")
 
 
 def parse_header(text: str) -> tuple[str, str]:
@@ -179,7 +119,7 @@ def parse_header(text: str) -> tuple[str, str]:
         return str(name), "" if value is None else str(value)
     found = re.fullmatch(r"([^:=]+)[:=](.*)", text, re.DOTALL)
     if not found:
-        raise click.BadParameter(
+        raise InputError(
             f"{short_repr(text)} is not a header with its value. Use a value such as tenant=acme"
         )
     return strip_quotes(found[1]), strip_quotes(found[2])

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from ...text.escaping import strip_quotes
 from ...text.phrases import TASK_ON_WORKER
+from . import InputError
 
 #: How a text names a run, the surest way first.
 _TASK_ID_PATTERNS = (
@@ -32,12 +33,12 @@ def task_ids(text: str) -> list[str]:
     They range from the text as it is to the most likely id, which comes last.
 
     Raises:
-        ValueError: It names several runs.
+        InputError: It names several runs.
     """
     clean = text.translate(_LIKE_ASCII)
     ids = _ids_in(clean)
     if len(ids) > 1:
-        raise ValueError(f"Found several task ids. Pass only one: {', '.join(ids)}")
+        raise InputError(f"Found several task ids. Pass only one: {', '.join(ids)}")
     lower = [task_id.lower() for task_id in ids]
     stripped = strip_quotes(clean).strip("<>(){}[]*#!?|")
     others = [strip_quotes(clean), stripped, strip_quotes(stripped, strip_punctuation=True)]
