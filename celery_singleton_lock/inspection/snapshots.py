@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ..app.task_pauses import TaskPause, find_task_pauses, is_lock, is_of_task
 from ..errors import Holder
-from ..locking.keys import is_wildcard, lock_name_of, wildcard_key, wildcard_of
+from ..locking.keys import is_wildcard, lock_name_of, wildcard_key
 from ..locking.stores.base import LockStatus, Seat
 from ..locking.stores.limits import Limits, Override, RateUse, limit_in_force
 from ..locking.stores.terms import PLAIN
@@ -27,10 +27,10 @@ class LockSnapshot(NamedTuple):
         pause: Who has paused it.
         seats: All holders, the oldest first.
         limits: Its rates and overrides. Only :func:`with_limits` fills in this, ``tasks`` and
-            ``task_pause``.
+            ``shorter_pause``.
         tasks: The options of the tasks that have its lock name.
         workflows: Of those holders that are workflows.
-        task_pause: A shorter pause of its whole task, which ``pause`` would hide.
+        shorter_pause: If both the lock and its whole task are paused, the pause that ends first.
     """
 
     key: str
@@ -41,12 +41,12 @@ class LockSnapshot(NamedTuple):
     limits: Limits = Limits()
     tasks: Sequence[LockOptions] = ()
     workflows: Sequence[WorkflowStatus] = ()
-    task_pause: Holder | None = None
+    shorter_pause: Holder | None = None
 
     @property
     def pauses(self) -> list[Holder]:
-        """Its own pause and that of its task. The store hides its own if that ends first."""
-        return [pause for pause in (self.pause, self.task_pause) if pause]
+        """Its own pause and that of its task, the longer one first."""
+        return [pause for pause in (self.pause, self.shorter_pause) if pause]
 
     @property
     def workflow(self) -> WorkflowStatus | None:
@@ -176,12 +176,14 @@ def _snapshot(
 def with_limits(locks: Locks, found: Iterable[LockSnapshot]) -> list[LockSnapshot]:
     """Ask the store for the rates, overrides and second pauses of the locks that can have any."""
     tasks_with_lock_name = cache(locks._task_pauses.tasks_with_lock_name)
-    pause_of_task = cache(locks._task_pauses.over)
+    found = list(found)
+    pauses = locks._locks.store.pauses([status.key for status in found if status.pause])
 
     def with_tasks(status: LockSnapshot) -> LockSnapshot:
-        if status.pause and not is_of_task(status.pause):
-            status = status._replace(task_pause=pause_of_task(wildcard_of(status.key)))
-        return status._replace(tasks=tasks_with_lock_name(lock_name_of(status.key)))
+        is_of_whole_task = is_of_task(status.pause)
+        others = (one for one in pauses.get(status.key, ()) if is_of_task(one) != is_of_whole_task)
+        tasks = tasks_with_lock_name(lock_name_of(status.key))
+        return status._replace(tasks=tasks, shorter_pause=next(others, None))
 
     found = list(map(with_tasks, found))
     keys = [status.key for status in found if not _is_plain(status)]

@@ -303,6 +303,7 @@ ASKED = {
     redis_store.admin.PAUSE: lambda store: store.back_off(KEY, "w", 7, 60.0),
     redis_store.admin.OVERRIDE: lambda store: store.set_override(KEY, Override(2, True, "w", 60.0)),
     redis_store.admin.LIMITS: lambda store: store.limits([KEY]),
+    redis_store.admin.PAUSES: lambda store: store.pauses([KEY]),
     redis_store.admin.RESUME: lambda store: store.resume(KEY),
     redis_store.features.STEP: lambda store: store.report_steps(
         [Report(FLOW, "leave", published=[("b", 0.0)], mark=MARK)]

@@ -184,8 +184,8 @@ def _explain_locks(
 
 
 def _without_pause_of_task(status: LockSnapshot) -> LockSnapshot:
-    own = None if is_of_task(status.pause) else status.pause
-    return status._replace(pause=own, task_pause=None)
+    own = (pause for pause in status.pauses if not is_of_task(pause))
+    return status._replace(pause=next(own, None), shorter_pause=None)
 
 
 def _describe_lock(status: LockSnapshot, run_states: RunStates, if_free: str) -> str:

@@ -127,7 +127,12 @@ def parse_status(key: str, answer: Sequence[Any]) -> LockStatus:
     """Parse the answer of status.lua."""
     *shown, waiting, pause, _ = answer
     holder = parse_shown_holder(shown) if shown[0] != "free" else None
-    return LockStatus(key, holder, waiting, _pause(**json.loads(pause)) if pause else None)
+    return LockStatus(key, holder, waiting, parse_pause(pause) if pause else None)
+
+
+def parse_pause(answer: str) -> Holder:
+    """Parse a pause in the answer of status.lua or pauses.lua."""
+    return _pause(**json.loads(answer))
 
 
 def parse_limits(answer: str) -> Limits:
