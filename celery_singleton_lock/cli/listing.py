@@ -14,6 +14,7 @@ from ..inspection.layout import escaped, plural
 from ..inspection.liveness import BY_RENEWALS, RunStates, is_alive
 from ..inspection.remote import fetch_arguments
 from ..inspection.rows import (
+    STATES,
     all_locks,
     oldest_first,
     rate_cells,
@@ -31,19 +32,6 @@ from .fleet_warnings import why_locks_may_be_elsewhere
 from .output import echo, echo_guess, echo_json
 from .tables import Column, cut_middle, cut_start, echo_table
 
-#: The states from the store, and "dead", derived from workers' answers and missed renewals.
-STATES = (
-    "held",
-    "workflow",
-    "handed_over",
-    "reserved",
-    "kept",
-    "paused",
-    "free",
-    "dead",
-    "rate_limited",
-    "limited",
-)
 _COLUMNS = (
     Column("LOCK", least=22, cut=cut_start),
     Column("STATE"),

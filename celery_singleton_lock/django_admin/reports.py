@@ -8,6 +8,7 @@ renewals. Each visit to the list reads every lock that is in use, and not only t
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import copy_context
@@ -34,6 +35,7 @@ from ..inspection.layout import EscapedLines, capitalized, in_one_line, lines, p
 from ..inspection.liveness import RENEWS, RUNS, RunStates, is_alive
 from ..inspection.remote import IS_BROKER_DOWN, call_with_timeout, fetch_arguments
 from ..inspection.rows import (
+    STATES,
     all_locks,
     oldest_first,
     rate_cells,
@@ -138,7 +140,7 @@ class Reports:
     def rows(self, search: str) -> tuple[list[Row], int]:
         """The locks that match all words of ``search``, and how many are in use.
 
-        If it names a task and arguments, that is the lock of this call, even if it is free.
+        If it names a task and arguments, the lock of this call is among them, even if it is free.
         Dead ones come first, then the silent and the paused ones. Within each, the oldest do.
         """
         found, partly_paused = all_locks(self._locks)
@@ -147,20 +149,25 @@ class Reports:
         states, arguments = self._ask_about_holders(found)
         words = [strip_quotes(word, strip_punctuation=True).casefold() for word in search.split()]
         rows = []
+        sure_rows = []
         for lock in sorted(found, key=oldest_first):
             row = _make_row(lock, states, arguments)
             text = _searched_text(lock, row, arguments) if words else ""
-            if all(word in text for word in words):
+            if all(word in text or word in escape(lock.key).casefold() for word in words):
                 rows.append(row)
-        # "sync dead" is a filter. But "sync 17" is not, just because a digest has a 17 in it.
-        is_filter = not words or any(_has_words(row, words[1:]) for row in rows)
-        if not is_filter and (call := self._find_call(search, found)):
+                if all(_is_no_accident(word, text) for word in words[1:]):
+                    sure_rows.append(row)
+        is_filter = bool(sure_rows or set(words[1:]) & set(STATES))
+        call = self._find_call(search, found) if words else None
+        if call or self.search_error:
+            rows = sure_rows
+        if is_filter:  # such as "sync dead", so only a lock that is in use can be meant too
+            self.search_error = ""
+            call = call if call and call.lock.is_in_use else None
+        if call:
             row = _make_row(call.lock, states, arguments)
-            rows = [row._replace(arguments=row.arguments or escape(shorten(call.call.shown)))]
-        if self.search_error:  # the words may still be some of a holder's arguments
-            rows = [
-                row for row in rows if all(word in row.arguments.casefold() for word in words[1:])
-            ]
+            row = row._replace(arguments=row.arguments or escape(shorten(call.call.shown)))
+            rows = [row, *(other for other in rows if other.key != row.key)]
         return sorted(rows, key=lambda row: _COLOURS.index(row.colour)), len(found)
 
     def _find_call(self, search: str, found: Sequence[LockSnapshot]) -> FoundCall | None:
@@ -343,15 +350,15 @@ def _make_row(lock: LockSnapshot, states: RunStates, arguments: dict[str, str]) 
     return Row(key, *map(escape, (*cells, row_colour(shown, states) or "plain")))
 
 
-def _has_words(row: Row, words: Sequence[str]) -> bool:
-    """Whether each is a word of the row's state, or the whole name of its worker or its task id."""
-    cells = f"{row.state.replace(',', '')} {row.worker} {row.task_id}"
-    return set(words) <= set(cells.casefold().split())
+def _is_no_accident(word: str, text: str) -> bool:
+    """Whether the text has it as a whole word, or it is too long to be in a digest by chance."""
+    is_whole = re.search(rf"(?<![^\W_]){re.escape(word)}(?![^\W_])", text)
+    return bool(is_whole) or len(word) >= 8
 
 
 def _searched_text(lock: LockSnapshot, row: Row, arguments: dict[str, str]) -> str:
     """What a search looks through: also the holders that the row has no room for."""
-    parts = [lock.key, row.lock, row.state, row.worker, *(task.task_name for task in lock.tasks)]
+    parts = [row.lock, row.state, row.worker, *(task.task_name for task in lock.tasks)]
     for holder in filter(None, [*lock.holders, lock.pause]):
         parts += [holder.task_id, holder.worker, arguments.get(holder.task_id, "")]
     return "\n".join(map(escape, parts)).casefold()

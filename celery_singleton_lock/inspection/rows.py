@@ -14,6 +14,19 @@ from .workflows import FETCHED
 
 #: What became of the holder's run → the state in the table, and the colour of a row that needs
 #: attention.
+#: The states from the store, and "dead", derived from workers' answers and missed renewals.
+STATES = (
+    "held",
+    "workflow",
+    "handed_over",
+    "reserved",
+    "kept",
+    "paused",
+    "free",
+    "dead",
+    "rate_limited",
+    "limited",
+)
 _SHOWN_STATES = {DEAD: "dead", GONE: "no run", SILENT: "held, silent"}
 _WORKFLOW_SUFFIXES = {DEAD: ", dead", GONE: ", dead", SILENT: ", silent", FETCHED: ", silent"}
 _COLOURS = {DEAD: "red", GONE: "red", SILENT: "yellow", FETCHED: "yellow"}

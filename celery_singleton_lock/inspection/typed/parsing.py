@@ -6,6 +6,7 @@ import ast
 import itertools
 import json
 import re
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
@@ -61,7 +62,8 @@ def _evaluated(node: ast.expr) -> Any:
     if isinstance(node, ast.Call) and not node.keywords:
         name = node.func.attr if isinstance(node.func, ast.Attribute) else ast.unparse(node.func)
         if name in _TYPES:
-            return _TYPES[name](*map(_evaluated, node.args))
+            with suppress(AttributeError):  # UUID() raises it for a number
+                return _TYPES[name](*map(_evaluated, node.args))
     value = ast.literal_eval(node)
     if value is None or isinstance(value, (str, int, float)):
         str(value)  # raises for 0xfff… if that has too many digits to be shown or sent

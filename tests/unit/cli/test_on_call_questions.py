@@ -66,6 +66,7 @@ def found_by_both(singleton_says, reports):
         ("sync --kwargs=account=17", 17),
         ("sync -- -5", -5),
         ("sync 007", "007"),
+        ("sync UUID(5)", "UUID(5)"),
         ("sync 'Acme Inc'", "Acme Inc"),
         ("sync('Acme Inc')", "Acme Inc"),
         ("sync 'date(2026, 5, 1)'", date(2026, 5, 1)),
@@ -156,6 +157,29 @@ def test_a_state_a_worker_or_a_task_id_still_filters_the_list(take, reports, tex
     key = take("a")
 
     assert [row.key for row in reports().rows(text)[0]] == [key]
+
+
+@pytest.mark.parametrize("with_arguments", [True, False])
+def test_the_words_of_a_row_still_find_it(app, define, take, reports, with_arguments):
+    sync = define()
+    bought = take("0123456789abcdef")
+
+    def found(text):
+        page = reports(with_arguments)
+        return [row.key for row in page.rows(text)[0]], page.search_error
+
+    with lock(app, "nightly import"), held(sync.lock(17)):
+        assert found("nightly import") == ([lock(app, "nightly import").key], "")
+        assert found("crm sync") == ([sync.lock(17).key], "")
+        assert found(short(bought).replace(":", " ")) == ([bought], "")
+        assert found("buy 01234567") == ([bought], "")
+        assert found("buy dead") == found("buy paused") == ([], "")
+
+
+def test_a_lock_in_use_is_found_even_if_its_argument_is_a_word_of_other_rows(take, reports):
+    keys = {take("a", "held"), take("b", "anvil")}
+
+    assert {row.key for row in reports().rows("buy held")[0]} == keys
 
 
 @pytest.mark.parametrize("text", ["buy anvil", "buy(anvil)", "buy rope", "buy -k sku=anvil"])
