@@ -70,8 +70,7 @@ def _can_have_one_key(first: LockOptions, second: LockOptions) -> bool:
     names = _names_in_key(first)
     other_names = _names_in_key(second)
     if names is not None and other_names is not None:
-        is_open = first.parameters.is_variadic or second.parameters.is_variadic
-        return is_open or set(names) == set(other_names)
+        return set(names) == set(other_names)
     if names is not None or other_names is not None:
         return False
     one = first.effective_lock_args or ()

@@ -91,12 +91,16 @@ def swapped(payload, account): ...
 def nightly(): ...
 
 
+def open_ended(account, *more, **options): ...
+
+
 #: A task's function, and its options. Every argument of its call is 17.
 SHAPES = {
     "no lock_args": (sync, {}),
     "another name": (renamed, {}),
     "a further parameter": (webhook, {}),
     "another order": (swapped, {}),
+    "optional further arguments": (open_ended, {}),
     "no parameters": (nightly, {}),
     "one name": (webhook, {"lock_args": "account"}),
     "one other name": (renamed, {"lock_args": "customer"}),
