@@ -23,7 +23,7 @@ UNKNOWN = "The shop no longer knows this order."
 UNAVAILABLE = "The shop is not available. Trying again …"
 STOCK_PATH = "/events/concert"
 STATUS_PATH = "/orders/.*"
-FAULTS = "hangs", "fails", "gets a proxy's page", "gets an error"
+FAULTS = "hangs", "fails", "gets a proxy's page", "gets an error", "gets a gateway's 404"
 
 
 @pytest.fixture

@@ -22,6 +22,7 @@ fetch = async (url, options) => {
   if (fault === "fails") throw new TypeError("Failed to fetch");
   if (fault === "gets a proxy's page") return new Response("<h1>Not found</h1>", {status: 404});
   if (fault === "gets an error") return Response.json({detail: "Slow down"}, {status: 429});
+  if (fault === "gets a gateway's 404") return Response.json({detail: "No route"}, {status: 404});
   return hang(options?.signal);
 };
 """
