@@ -600,7 +600,7 @@ def test_a_free_lock_takes_two_round_trips_and_a_duplicate_one(new_office, monke
     assert sorted(for_storm) == ["acquire"] * 20 + ["run_operations"]  # one read of the revokes
 
 
-@pytest.mark.parametrize(("lock_name", "has_backlogs"), [(None, False), ("events", True)])
+@pytest.mark.parametrize(("lock_name", "has_backlogs"), [(None, False), ("syncs", True)])
 def test_only_a_task_with_a_lock_name_gets_backlogs(new_office, lock_name, has_backlogs):
     office = new_office(on_conflict="skip")
 
