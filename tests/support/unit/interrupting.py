@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import logging
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator, Set
 from functools import partial
 from types import CodeType, FrameType, FunctionType
@@ -70,10 +72,12 @@ class Interrupter:
 
 
 @pytest.fixture
-def interrupter() -> Iterator[Interrupter]:
+def interrupter(monkeypatch: pytest.MonkeyPatch) -> Iterator[Interrupter]:
     """Only for tests whose operations are made of code that was imported before."""
     if sys.version_info < (3, 12):
         pytest.skip("sys.monitoring is new in Python 3.12")
+    # An error can also come up inside ``logging``, and leave its lock held. Later tests would hang.
+    monkeypatch.setattr(logging, "_lock", threading.RLock())
     interrupter, tool = Interrupter(), sys.monitoring.DEBUGGER_ID
     before = signal.signal(signal.SIGUSR2, interrupter.handle)
     sys.monitoring.use_tool_id(tool, __name__)
