@@ -35,11 +35,14 @@ def held(our_app, label):
 def line_up(held, start_worker, private_server, label):
     """Starts a worker, and waits until it dozes with so many runs."""
 
-    def line_up(count, url=None, **settings):
+    def line_up(count, url=None, connection=None, **settings):
         url = url or patient(private_server.url())
         worker = start_worker(concurrency=1, singleton_store_url=url, **settings)
         queue = worker.worker_queue
-        results = [run_in_line.apply_async((label,), queue=queue) for _ in range(count)]
+        results = [
+            run_in_line.apply_async((label,), queue=queue, connection=connection)
+            for _ in range(count)
+        ]
 
         def dozes():
             keys = client.scan_iter("*:line:*", _type="string")
@@ -95,12 +98,28 @@ def test_a_killed_worker_is_handed_the_lock_once_however_many_runs_it_had(
 
 
 @SLOW
-def test_why_does_not_trust_the_place_of_a_killed_worker(line_up, our_app, private_server):
+@pytest.mark.parametrize(
+    ("other_workers", "outlook"),
+    [
+        (0, "If that worker has crashed, the task waits until you start a worker"),
+        (1, "is not responding. If it has crashed, the broker will redeliver the task"),
+    ],
+    ids=["alone", "beside another"],
+)
+def test_why_does_not_trust_the_place_of_a_killed_worker(
+    line_up, start_worker, our_app, private_server, other_workers, outlook
+):
     def why():
         return run_command(our_app, "why", result.id)[1]
 
-    # Given a run that a dozing worker has parked
-    dead, (result,) = line_up(1)
+    # Given a broker on which no worker of another test answers
+    broker_url = our_app.conf.broker_url = private_server.url(2)
+    for _ in range(other_workers):
+        start_worker(concurrency=1, broker_url=broker_url)
+
+    # And a run that a dozing worker has parked
+    with our_app.connection_for_write() as connection:
+        dead, (result,) = line_up(1, connection=connection, broker_url=broker_url)
     wait_until(lambda: "worker process)\n  The lock" in why(), "its worker confirms that")
 
     # When that worker is killed, and its place has not lapsed yet, however slow this machine is
@@ -111,7 +130,7 @@ def test_why_does_not_trust_the_place_of_a_killed_worker(line_up, our_app, priva
             client.restore(key, 0, line[key], replace=True)
 
     # Then why says what becomes of the run
-    assert "If that worker has crashed, the task waits until you start a worker" in why()
+    assert outlook in why()
 
 
 @ORDER
