@@ -53,7 +53,10 @@ def store(url: str) -> Iterator[Verbs]:
 def manual(url: str) -> Iterator[Verbs]:
     """``lock(app, "inventory", sku)``, made anew each time; the process waits in line."""
     app, held = app_of(url), []
-    lock(app, "inventory", "anvil").holder()  # connects
+    # A process's first lock also connects, and asks whether Redis has lost its data. That would
+    # be counted as a hand-over, and as the moment at which the process joins the line.
+    with lock(app, "warm-up", os.getpid()):
+        pass
 
     def acquire() -> None:
         lease = lock(app, "inventory", "anvil").acquire(wait_timeout=TTL)
