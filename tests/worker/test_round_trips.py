@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+import threading
+from contextlib import ExitStack, suppress
 from functools import cache, partial
 from uuid import uuid4
 
 import pytest
+import redis
 from celery import Celery
 
 from celery_singleton_lock import DuplicateTaskError, SingletonTask
+from celery_singleton_lock.locking.stores.redis.lease import RELEASE, RENEW
 from support.apps import worker_app
 from support.apps.worker_app import LOCK_KEYS, hold, hold_in_line, open_gate, run, run_in_line
 from support.asking import command
-from support.started import fault_proxy
-from support.started.wiretap import wiretap
+from support.started.wiretap import GREETING, wiretap
 from support.tasks import limit_tasks, plan_tasks, rate_tasks
 from support.waiting import DEADLINE, wait_until
 
-#: What a new connection sends first: redis-py's commands, which differ between versions, and ours.
-GREETING = {*fault_proxy.GREETING, "INFO"}
 SLOW = pytest.mark.nightly(part="slow")
 #: What a library sends may differ between its versions.
 pytestmark = pytest.mark.by_version
@@ -135,6 +135,25 @@ def test_publishing_costs_no_round_trip(private_server):
             task.delay(number)
 
     assert tap.commands == []
+
+
+@pytest.mark.parametrize(("script", "is_counted"), [(RENEW, False), (RELEASE, True)])
+def test_only_a_connection_for_renewals_is_left_out_of_the_count(
+    private_server, script, is_counted
+):
+    """On a green pool, an overdue renewal opens a connection, also just as a count ends."""
+    with private_server.client() as client:
+
+        def send():
+            with suppress(redis.ResponseError):
+                client.evalsha(script.sha, 0)
+
+        with wiretap(private_server) as tap:
+            client.info("server")
+            (late := threading.Timer(0.1, send)).start()
+        late.join()
+
+    assert ("INFO" in names(tap)) is is_counted
 
 
 def begin_storm(fleet, history, label):

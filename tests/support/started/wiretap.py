@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -10,6 +11,14 @@ from uuid import uuid4
 import redis
 
 from celery_singleton_lock.locking.stores.redis.lease import RENEW, RENEW_SEAT
+
+from . import fault_proxy
+
+#: What a new connection sends first: redis-py's commands, which differ between versions, and ours.
+GREETING = {*fault_proxy.GREETING, "INFO"}
+RENEWALS = {RENEW.sha, RENEW_SEAT.sha}
+#: Seconds that a connection may take from its greeting to what it was opened for.
+SPEAKS_WITHIN = 2.0
 
 
 class Command(NamedTuple):
@@ -38,11 +47,10 @@ class Wiretap(NamedTuple):
 
     def without_renewals(self) -> list[Command]:
         """The commands, less those that holders send every second, or need for that."""
-        shas = {RENEW.sha, RENEW_SEAT.sha}
-        ports = {port for port, words in self.commands if shas.intersection(words)}
+        ports = {port for port, words in self.commands if RENEWALS.intersection(words)}
 
         def is_for_renewal(port: int, words: list[str]) -> bool:
-            is_other_script = words[0] == "EVALSHA" and words[1] not in shas
+            is_other_script = words[0] == "EVALSHA" and words[1] not in RENEWALS
             return port in ports and not is_other_script
 
         return [command for command in self.commands if not is_for_renewal(*command)]
@@ -66,6 +74,25 @@ def wiretap(server: Any) -> Iterator[Wiretap]:
             while (command := _next(monitor)).words[-1] != last_word:
                 if command.port not in (own_port, 0) and command.words != ["INFO", "replication"]:
                     tap.commands.append(command)
+        tap.commands.extend(_late_renewals(monitor, tap.commands))
+
+
+def _late_renewals(monitor: Any, commands: list[Command]) -> Iterator[Command]:
+    """The first renewal of each connection that has only greeted so far.
+
+    Without it, the greeting would count as a cost of whatever the test did meanwhile.
+    """
+    silent = {port for port, _ in commands}
+    silent -= {port for port, words in commands if words[0] not in GREETING}
+    give_up_at = time.monotonic() + SPEAKS_WITHIN
+    while silent and (left := give_up_at - time.monotonic()) > 0:
+        if not monitor.connection.can_read(timeout=left):
+            return
+        command = _next(monitor)
+        if command.port in silent and command.words[0] not in GREETING:
+            silent.remove(command.port)
+            if RENEWALS.intersection(command.words):
+                yield command
 
 
 def _next(monitor: Any) -> Command:
