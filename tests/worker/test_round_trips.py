@@ -16,7 +16,7 @@ from celery_singleton_lock.locking.stores.redis.lease import RELEASE, RENEW
 from support.apps import worker_app
 from support.apps.worker_app import LOCK_KEYS, hold, hold_in_line, open_gate, run, run_in_line
 from support.asking import command
-from support.started.wiretap import GREETING, wiretap
+from support.started.wiretap import GREETING, RENEWALS, wiretap
 from support.tasks import limit_tasks, plan_tasks, rate_tasks
 from support.waiting import DEADLINE, wait_until
 
@@ -163,6 +163,16 @@ def begin_storm(fleet, history, label):
     assert fleet.final_state(fleet.publish(hold, label)[0]) == "REVOKED"
 
 
+def names_in_storm(tap):
+    """Threads share connections, so a renewal and a duplicate that meet need a second one.
+
+    The later of the two opens it. Either way, that is a cost of the renewal.
+    """
+    has_renewed = any(RENEWALS.intersection(command.words) for command in tap.commands)
+    assert names(tap).count("INFO") <= (1 if has_renewed else 0)
+    return [name for name in names(tap) if not (has_renewed and name in GREETING)]
+
+
 @pytest.mark.parametrize("pool", ["prefork", *POOLS])
 def test_a_skipped_duplicate_costs_one_round_trip(fleet, history, label):
     begin_storm(fleet, history, label)
@@ -173,7 +183,7 @@ def test_a_skipped_duplicate_costs_one_round_trip(fleet, history, label):
             with pytest.raises(DuplicateTaskError):
                 duplicate.get(timeout=DEADLINE)
 
-    assert names(tap) == ["EVALSHA"] * 20
+    assert names_in_storm(tap) == ["EVALSHA"] * 20
 
 
 @SLOW
@@ -186,7 +196,7 @@ def test_hundreds_of_duplicates_at_once_cost_one_round_trip_each(fleet, history,
             with pytest.raises(DuplicateTaskError):
                 result.get(timeout=DEADLINE)
 
-    assert names(tap) == ["EVALSHA"] * 300
+    assert names_in_storm(tap) == ["EVALSHA"] * 300
 
 
 def test_a_worker_listens_for_wakeups_only_while_it_has_waiting_runs(fleet, history, label):
