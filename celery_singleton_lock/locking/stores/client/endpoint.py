@@ -58,7 +58,6 @@ class Endpoint:
         route: The connections.
         database: The number of the database.
         is_cluster: Whether the address names a Redis Cluster.
-        can_fail_over: Whether a replica may take over, in a cluster or by Sentinel.
         confirmed_by: How many replicas have to confirm a lock, or ``ALL_REPLICAS``. It is 0 if
             :class:`OneAddress` decides that.
         sentinels: The Sentinels, if the address names any.
@@ -78,10 +77,10 @@ class Endpoint:
         check_tls(kwargs, is_tls)
         connection_class(**kwargs)  # raises for a misspelt option now, not at the first lock
         self.longest_command: float = (kwargs["socket_timeout"] or COMMAND_TIMEOUT) / 2
-        self.can_fail_over = bool(address.kind)
+        can_fail_over = bool(address.kind)  # in a cluster, or by Sentinel
         self.is_cluster = address.kind == CLUSTER
         confirmed_by = address.confirmed_by
-        self.confirmed_by = int(self.can_fail_over) if confirmed_by is None else confirmed_by
+        self.confirmed_by = int(can_fail_over) if confirmed_by is None else confirmed_by
         self.sentinels: PrimaryBySentinel | None = None
         self.address = address
         self.database = int(kwargs.get("db") or 0)
