@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from celery.exceptions import CeleryCommandException
 
-from ..app.locked_tasks import tasks_that_lock
 from ..errors import Holder
-from ..locking.keys import lock_name_of, name_and_digest
+from ..locking.renewal import RENEW_AFTER
+from ..locking.stores.scripts.constants import SILENT_AFTER
 from ..locking.stores.workflows import WorkflowStatus
-from ..options.parsing import named_lock_options
 from ..worker.remote_command import why_no_remote_control
 from . import Locks
 from .descriptions import as_data, describe_no_worker, describe_steps, span
@@ -32,9 +30,6 @@ UNKNOWN = "unknown"  # nobody can be asked
 RENEWS = "renews"
 #: The run held its lock when that was read, and has released it since.
 ENDED = "ended"
-#: A holder counts as dead if less than this part of its ttl is left. That is later than calls stop
-#: being dropped for it, because a holder of 0.6 renews only after a third of its ttl.
-LEAST_TTL_LEFT = 0.55
 #: Seconds between two looks at a lock whose worker does not answer.
 POLL_INTERVAL = 0.5
 #: What a command adds if it cannot ask the workers whether the holders are alive.
@@ -53,11 +48,6 @@ class RunStates:
     def __init__(self, app: Any, found: Iterable[LockSnapshot], seconds: float) -> None:
         self._app = app
         self._seconds = seconds
-        #: Lock name → the ttls of the tasks that have it.
-        self._ttls: dict[str, list[float]] = {}
-        for task in tasks_that_lock(app):
-            options = task._singleton_options
-            self._ttls.setdefault(options.lock_name, []).append(options.lock_ttl)
         found = list(found)
         began_at = time.monotonic()
         runs = [
@@ -150,10 +140,10 @@ class RunStates:
     def of(self, status: LockSnapshot) -> str:
         """Whether the lock's holder still runs; empty unless the lock's state is ``"held"``.
 
-        If its worker has answered: ``RUNS``, ``ENDED`` or ``GONE``. Otherwise ``DEAD`` if a renewal
-        was missed, else ``SILENT``, or ``UNKNOWN`` if the broker is down, or ``RENEWS`` without
-        remote control. A workflow in which nothing runs has a state of :mod:`.workflows`, or is
-        ``DEAD``.
+        If its worker has answered: ``RUNS``, ``ENDED`` or ``GONE``. Otherwise ``DEAD`` if the store
+        says that it has stopped renewing the lock, else ``SILENT``, or ``UNKNOWN`` if the broker is
+        down, or ``RENEWS`` without remote control. A workflow in which nothing runs has a state of
+        :mod:`.workflows`, or is ``DEAD``.
         """
         flow = status.workflow
         if flow is None:
@@ -162,11 +152,13 @@ class RunStates:
             return finding[0]
         if flow.is_first_run_on and not flow.running and not flow.queued:
             return self._of_run(status)
-        ttl = min(self._ttls.get(lock_name_of(status.key), [math.inf]))
-        has_heartbeat = (flow.idle_for or 0.0) < ttl * (1 - LEAST_TTL_LEFT)
-        if flow.running and has_heartbeat:
+        # Queued steps prolong the lock, so only the heartbeats show whether the workflow lives.
+        idle_for = flow.idle_for or 0.0
+        if flow.running and idle_for <= SILENT_AFTER:
             return RUNS
         first = self._of_run(status) if flow.is_first_run_on else GONE
+        # A first run sends them less often than steps do.
+        has_heartbeat = idle_for <= status.renewal.ttl * RENEW_AFTER + SILENT_AFTER
         may_be_alive = first != GONE and has_heartbeat
         return first if first == RUNS or may_be_alive else DEAD
 
@@ -176,14 +168,14 @@ class RunStates:
         if holder is None or holder.state != "held":
             return ""
         if not holder.task_id:  # a manual lock: there is no run to ask a worker about
-            return DEAD if self._has_missed(status) else UNKNOWN
+            return DEAD if status.renewal.is_silent else UNKNOWN
         if (status.key, holder) in self._ended:
             return ENDED
         if holder.worker in self._answers:
             is_revoked = holder.task_id in self._revoked.get(holder.worker, ())
-            has_survived = is_revoked and not self._has_missed(status)
+            has_survived = is_revoked and not status.renewal.is_silent
             return GONE if self._is_denied(holder) and not has_survived else RUNS
-        if self._has_missed(status):
+        if status.renewal.is_silent:
             return DEAD
         if not self._can_ask:
             return RENEWS
@@ -222,45 +214,45 @@ class RunStates:
                 )
         return lines(*parts)
 
-    def watched(self, status: LockSnapshot, look: Callable[[], LockSnapshot]) -> str:
-        """The state of the holder's run. If its worker does not say, poll the lock for up to a ttl.
 
-        A renewal then means ``RUNS``, and a missed one ``DEAD``. Empty if the run has the lock no
-        longer.
+def seconds_to_watch(status: LockSnapshot) -> float:
+    """How much longer a holder has to miss its renewals before its lock may be taken from it.
 
-        Without remote control, nothing would correct a ttl that is longer here than on the worker.
-        So this takes the time that the lock has left for its ttl, which is never too long.
+    It counts as dead after a few seconds, but it may only be frozen, and would then overlap with
+    the next holder. So this gives it half of its ttl, which the user has chosen for such freezes.
+    """
+    ttl = status.renewal.ttl or _left(status)
+    return ttl / 2 - _since_renewal(status, ttl)
 
-        Args:
-            status: The lock.
-            look: Returns the lock by now, with the same ``holder`` if that still has it.
-        """
-        give_up_at = time.monotonic() + _left(status) * (1 if self._can_ask else 1 - LEAST_TTL_LEFT)
-        while time.monotonic() < give_up_at:
-            if self._can_ask and self.of(status) != SILENT:
-                break
-            time.sleep(min(POLL_INTERVAL, _left(status) / 20))  # or a short ttl hides its renewals
-            latest = look()
-            if latest.holder != status.holder:
-                return ""
-            if _left(latest) > _left(status):
-                return RUNS
-            status = latest
-        return self.of(status) if self._can_ask else DEAD
 
-    def _has_missed(self, status: LockSnapshot) -> bool:
-        """Whether a renewal of the lock is overdue; false if no task here gives its ttl.
+def watch(status: LockSnapshot, look: Callable[[], LockSnapshot]) -> str:
+    """Poll a lock for :func:`seconds_to_watch`. Returns ``RUNS`` at a renewal, or else ``DEAD``.
 
-        The store does not know the holder's ttl. Assume the shortest that it can have, or a holder
-        that lives would be taken for dead.
-        """
-        name, _ = name_and_digest(status.key)
-        if name not in self._ttls:
-            return False
-        ttl = min(self._ttls[name])
-        if status.holder and not status.holder.task_id:  # lock(app, name) has the app's ttl
-            ttl = min(ttl, named_lock_options(self._app, name, count=0).lock_ttl)
-        return _left(status) < ttl * LEAST_TTL_LEFT
+    Empty if the holder has the lock no longer.
+
+    Args:
+        status: The lock.
+        look: Returns the lock by now, with the same ``holder`` if that still has it.
+    """
+    ttl = status.renewal.ttl or _left(status)
+    give_up_at = time.monotonic() + seconds_to_watch(status)
+    while time.monotonic() < give_up_at:
+        time.sleep(min(POLL_INTERVAL, ttl / 20))  # or a short ttl hides its renewals
+        latest = look()
+        if latest.holder != status.holder:
+            return ""
+        if _since_renewal(latest, ttl) < _since_renewal(status, ttl):
+            return RUNS
+        status = latest
+    return DEAD
+
+
+def _since_renewal(status: LockSnapshot, ttl: float) -> float:
+    """Seconds since the holder has renewed its lock. That of a workflow may last beyond its ttl."""
+    flow = status.workflow
+    if flow and (flow.running or flow.queued):
+        return flow.idle_for or 0.0
+    return ttl - _left(status)
 
 
 def _has_moved(then: WorkflowStatus, now: WorkflowStatus, seconds: float) -> bool:

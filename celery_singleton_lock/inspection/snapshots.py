@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from typing import NamedTuple
 
 from ..app.task_pauses import TaskPause, find_task_pauses, is_lock, is_of_task
 from ..errors import Holder
 from ..locking.keys import is_wildcard, lock_name_of, wildcard_key
-from ..locking.stores.base import LockStatus, Seat
+from ..locking.stores.base import LockStatus, Renewal, Seat
 from ..locking.stores.limits import Limits, Override, RateUse, limit_in_force
 from ..locking.stores.terms import PLAIN
 from ..locking.stores.workflows import WorkflowStatus
@@ -31,6 +31,7 @@ class LockSnapshot(NamedTuple):
         tasks: The options of the tasks that have its lock name.
         workflows: Of those holders that are workflows.
         shorter_pause: If both the lock and its whole task are paused, the pause that ends first.
+        renewals: How each of the holders renews the lock.
     """
 
     key: str
@@ -42,6 +43,12 @@ class LockSnapshot(NamedTuple):
     tasks: Sequence[LockOptions] = ()
     workflows: Sequence[WorkflowStatus] = ()
     shorter_pause: Holder | None = None
+    renewals: Mapping[Holder, Renewal] = {}
+
+    @property
+    def renewal(self) -> Renewal:
+        """How ``holder`` renews the lock."""
+        return self.renewals.get(self.holder, Renewal()) if self.holder else Renewal()
 
     @property
     def pauses(self) -> list[Holder]:
@@ -159,7 +166,7 @@ def with_seats(
     """Ask the store for all holders of these locks."""
     found = list(statuses)
     keys = [status.key for status in found if status.holder]
-    by_key = dict(zip(keys, locks.seats(keys), strict=True))
+    by_key = dict(zip(keys, locks._locks.store.seats_and_renewals(keys), strict=True))
     flows = dict(zip(keys, locks.workflows(keys), strict=True)) if with_workflows else {}
     return [
         _snapshot(status, by_key.get(status.key, ()), flows.get(status.key, ())) for status in found
@@ -167,10 +174,14 @@ def with_seats(
 
 
 def _snapshot(
-    status: LockStatus, seats: Sequence[Seat], flows: Sequence[WorkflowStatus]
+    status: LockStatus, found: Sequence[tuple[Seat, Renewal]], flows: Sequence[WorkflowStatus]
 ) -> LockSnapshot:
+    seats = [seat for seat, _ in found]
     oldest = seats[0].holder if seats else None  # the holder in `status` may have left since
-    return LockSnapshot(status.key, oldest, status.waiting, status.pause, seats, workflows=flows)
+    renewals = {seat.holder: renewal for seat, renewal in found}
+    return LockSnapshot(
+        status.key, oldest, status.waiting, status.pause, seats, workflows=flows, renewals=renewals
+    )
 
 
 def with_limits(locks: Locks, found: Iterable[LockSnapshot]) -> list[LockSnapshot]:
