@@ -27,6 +27,7 @@ class Status(ctypes.Structure):
         hangs_until: For each bucket of lock keys, until when its server is not asked, by the
             monotonic clock.
         clock_ahead: Seconds by which the store's clock is ahead.
+        upgraded_us: See ``messages/old_keys``; 0 until the store has been asked.
     """
 
     _fields_ = (
@@ -38,6 +39,7 @@ class Status(ctypes.Structure):
         ("has_hung", ctypes.c_bool),
         ("hangs_until", ctypes.c_double * BUCKETS),
         ("clock_ahead", ctypes.c_double),
+        ("upgraded_us", ctypes.c_int64),
     )
 
 
