@@ -47,7 +47,7 @@ from .signals import (
 )
 from .task import SingletonTask
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "ConfigurationError",

@@ -169,7 +169,7 @@ def test_a_success_covers_its_repeats_also_with_a_new_key_that_names_all_paramet
 
 @after("finished_orders", "keyed_orders")
 def test_a_success_covers_a_repeat_that_reaches_a_worker(reopen):
-    """These orders have a UUID, whose form in keys has changed since."""
+    """These orders have a UUID, which had another form in the keys of releases up to 0.6."""
     shop = reopen()
     earlier = {*shop.runs(), shop.id_of("Bob")}
 
@@ -180,6 +180,32 @@ def test_a_success_covers_a_repeat_that_reaches_a_worker(reopen):
             assert shop.outcome(repeat.id) == answer
 
     assert earlier.issuperset(shop.runs())
+
+
+@pytest.mark.quick
+@after("compared_arguments")
+@pytest.mark.parametrize(("name", "order_id"), [("the finished", 17), ("the queued", 18)])
+def test_an_order_covers_its_id_in_another_spelling_but_answers_only_equal_arguments(
+    reopen, name, order_id
+):
+    shop = reopen()
+
+    repeat, other = (shop.tasks["payment"].delay(event, order_id) for event in ("gig", "fair"))
+
+    assert (repeat.is_duplicate, repeat.id) == (True, shop.id_of(name))
+    assert (other.is_duplicate, other.state) == (True, states.REVOKED)
+
+
+@after("resent_calls")
+def test_only_one_message_of_a_resent_call_runs(reopen):
+    shop = reopen()
+    ids = [shop.id_of(name) for name in ("the failed", "the unique", "the order")]
+
+    with shop.worker(ELSEWHERE):
+        assert [shop.outcome(one) for one in ids[1:]] == [f"done by {one}" for one in ids[1:]]
+        wait_until(lambda: not shop.redis.exists(ELSEWHERE, "unacked"), "all messages have ended")
+
+    assert sorted(shop.runs()) == sorted(ids)
 
 
 @after("displaced_call")

@@ -35,9 +35,8 @@ def have_the_line_live_long(
     change_script_calls(
         lambda call: call._replace(script=_for_long(call.script)), set_attribute, module
     )
-    lease = getattr(module, "lease", module)  # 0.6 has no such module
-    set_attribute(lease, "PLACE_LIVES", LONG)
-    set_attribute(lease, "DUE_FOR", LONG)
+    set_attribute(module.lease, "PLACE_LIVES", LONG)
+    set_attribute(module.lease, "DUE_FOR", LONG)
     set_attribute(module.line, "PLACE_LIVES", LONG)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import pairwise, product
+from itertools import product
 
 import pytest
 from celery import states
@@ -88,8 +88,7 @@ def test_a_deploy_with_queued_calls_of_both_releases(
         label = new_label()
         task_id = callers[first](name, label)
         assert [call(name, label) for call in callers.values()] == [task_id] * 2
-        if first == "new":
-            send_again(fleet.app.tasks[name], task_id, label, queue=held)
+        send_again(fleet.app.tasks[name], task_id, label, queue=held)
         calls[label] = name, task_id
 
     # When workers of one release or of both read them
@@ -102,11 +101,9 @@ def test_a_deploy_with_queued_calls_of_both_releases(
         lines = fleet.logs().splitlines()
         return sum(any(map(line.__contains__, endings)) and "view[" not in line for line in lines)
 
-    # Then each call succeeds, no two runs overlap, and no order is done twice
-    wait_until(lambda: count_endings() >= len(calls) + len(TASKS), "all messages have ended")
+    # Then each call runs once, and succeeds
+    wait_until(lambda: count_endings() >= 2 * len(calls), "all messages have ended")
     for label, (name, task_id) in calls.items():
         assert fleet.final_state(task_id) == states.SUCCESS
-        runs = history.runs(label)
-        assert all(earlier.end <= later.start for earlier, later in pairwise(runs))
-        assert len(runs) in ((1,) if name == "order" or readers == "new" else (1, 2))
+        assert len(history.runs(label)) == 1
         wait_until(lambda n=name, its=label: not fleet.app.tasks[n].holder(its), "it is free")

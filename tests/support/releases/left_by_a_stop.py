@@ -27,10 +27,10 @@ HEADERS = {"tenant": "acme"}
 
 
 class Scene(NamedTuple):
-    """What happens in a shop with these tasks before it stops."""
+    """What happens in a shop with these tasks before it stops; ``None`` if it no longer can."""
 
     tasks: tuple[str, ...]
-    run: Callable[[Shop], None]
+    run: Callable[[Shop], None] | None
 
 
 SCENES: dict[str, Scene] = {}
@@ -97,13 +97,37 @@ def keyed_orders(shop: Shop) -> None:
     shop.send("keyed", "Bob", *ORDER, "Bob")
 
 
-@scene("unique")
-def displaced_call(shop: Shop) -> None:
-    older = shop.send("unique", "the older", "gig")
-    shop.redis.delete(shop.tasks["unique"].lock("gig").key)  # as if its reservation had expired
-    shop.send("unique", "the displaced", "gig", queue=ELSEWHERE)
+@scene("payment")
+def compared_arguments(shop: Shop) -> None:
+    """The ids of these orders are numbers as text."""
     with shop.worker():
-        shop.outcome(older.id)
+        shop.outcome(shop.send("payment", "the finished", "gig", "17").id)
+    shop.send("payment", "the queued", "gig", "18")
+
+
+@scene("unique", "keyed")
+def resent_calls(shop: Shop) -> None:
+    """Each call has two messages. The second one of "the failed" has run, and left no result."""
+    store = AppLocks.of(shop.app).store
+
+    def send_twice(task: str, name: str, *args: Any, again_to: str) -> Any:
+        first = shop.send(task, name, *args, queue=ELSEWHERE)
+        for key in shop.redis.keys("*:first:*") + shop.redis.keys("*:queued:*"):
+            store.make_overdue(key, first.id)
+        assert shop.tasks[task].apply_async(args, queue=again_to).id == first.id
+        return first
+
+    shop.redis.sadd("notes:failing", "fair")
+    failed = send_twice("unique", "the failed", "fair", again_to="celery")
+    with shop.worker():
+        shop.outcome(failed.id)
+    failed.forget()
+    send_twice("unique", "the unique", "gig", again_to=ELSEWHERE)
+    send_twice("keyed", "the order", *ORDER, again_to=ELSEWHERE)
+
+
+#: In 0.5 and 0.6, a call that had lost its reservation took that of a newer one.
+SCENES["displaced_call"] = Scene(("unique",), None)
 
 
 @scene("join")
@@ -177,4 +201,4 @@ def leave(url: str, name: str) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    print(json.dumps({name: leave(sys.argv[1], name) for name in SCENES}))
+    print(json.dumps({name: leave(sys.argv[1], name) for name in SCENES if SCENES[name].run}))

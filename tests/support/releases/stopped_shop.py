@@ -35,6 +35,7 @@ TASKS = {
     "workflow": {"lock_scope": "workflow", "lock_args": "event", "on_conflict": "skip"},
     "order": {**WINDOW, "lock_args": "event"},
     "keyed": {"lock_idempotency_key": ("buyer", "order_id"), "lock_args": "event"},
+    "payment": {"lock_idempotency_key": "order_id"},
     "window": WINDOW,
     "one_lock": {**WINDOW, "lock_args": ()},
     "tenants": {**WINDOW, "lock_name": "sales", "lock_headers": "tenant"},
@@ -69,6 +70,8 @@ class Shop:
             if task.request.id == "without an outcome":
                 task.update_state(state=states.REVOKED)
                 raise Ignore
+            if self.redis.sismember("notes:failing", event):
+                raise ValueError(event)
             if name == "workflow":
                 self.tasks["skip"].apply_async((event,), task_id="the step", queue=ELSEWHERE)
             return f"done by {task.request.id}"

@@ -72,7 +72,7 @@ WAYS: dict[str, dict[str, Any]] = {
     "limit": {**_WAIT, "lock_limit": 3},
     "limit_or_skip": {"on_conflict": "skip", "lock_limit": 2},
     # A release without rates refuses math.inf.
-    "rate": {**_RATE, "lock_limit": math.inf if hasattr(SingletonTask, "lock_rate") else 1000},
+    "rate": {**_RATE, "lock_limit": math.inf},
     "rate_and_limit": {**_RATE, "lock_limit": 3},
     "rate_and_lock": {**_RATE, "lock_limit": 1},
     "workflow": {**_WORKFLOW, "canvas": "random"},
