@@ -2,7 +2,7 @@
 --
 -- The field arguments of a lock, a reservation or a record has a task id and the digests of that run's
 -- arguments: see Window in stores/data.py. Two runs are equal if they have a digest in common. The field
--- may stay when the entry is passed on, and earlier releases do not write it. Their runs count as equal.
+-- may stay when the entry is passed on. Releases up to 0.6 did not write it, so their runs count as equal.
 
 local function note_arguments(key, task_id, digests)
   if digests then

@@ -11,7 +11,7 @@
 --
 -- For a kept entry, a second value says what it is kept for:
 --
--- "reservation"  a run that was published
+-- "reservation"  a run that was published. Only releases up to 0.6 wrote that into a lock's own key
 -- "follower"     the next run under "rerun": see followers.lua
 -- "retry"        the next attempt of the run that had it
 -- "time"         no run: its minimum time is not over
