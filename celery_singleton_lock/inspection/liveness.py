@@ -30,6 +30,9 @@ UNKNOWN = "unknown"  # nobody can be asked
 RENEWS = "renews"
 #: The run held its lock when that was read, and has released it since.
 ENDED = "ended"
+#: For this part of its ttl, a holder that counts as dead is not released. It may only be frozen,
+#: and would then overlap with the next one. The user has chosen the ttl for such freezes.
+FROZEN_FOR = 0.5
 #: Seconds between two looks at a lock whose worker does not answer.
 POLL_INTERVAL = 0.5
 #: What a command adds if it cannot ask the workers whether the holders are alive.
@@ -152,13 +155,13 @@ class RunStates:
             return finding[0]
         if flow.is_first_run_on and not flow.running and not flow.queued:
             return self._of_run(status)
-        # Queued steps prolong the lock, so only the heartbeats show whether the workflow lives.
-        idle_for = flow.idle_for or 0.0
-        if flow.running and idle_for <= SILENT_AFTER:
+        # The store takes no workflow with queued steps for silent, because those prolong its lock.
+        # Then only its reports show that it lives, and a first run sends those less often.
+        has_reported = (flow.idle_for or 0.0) <= status.renewal.ttl * RENEW_AFTER + SILENT_AFTER
+        has_heartbeat = has_reported and not status.renewal.is_silent
+        if flow.running and has_heartbeat:
             return RUNS
         first = self._of_run(status) if flow.is_first_run_on else GONE
-        # A first run sends them less often than steps do.
-        has_heartbeat = idle_for <= status.renewal.ttl * RENEW_AFTER + SILENT_AFTER
         may_be_alive = first != GONE and has_heartbeat
         return first if first == RUNS or may_be_alive else DEAD
 
@@ -216,13 +219,9 @@ class RunStates:
 
 
 def seconds_to_watch(status: LockSnapshot) -> float:
-    """How much longer a holder has to miss its renewals before its lock may be taken from it.
-
-    It counts as dead after a few seconds, but it may only be frozen, and would then overlap with
-    the next holder. So this gives it half of its ttl, which the user has chosen for such freezes.
-    """
+    """How much longer a holder has to miss its renewals before its lock may be taken from it."""
     ttl = status.renewal.ttl or _left(status)
-    return ttl / 2 - _since_renewal(status, ttl)
+    return ttl * FROZEN_FOR - _since_renewal(status, ttl)
 
 
 def watch(status: LockSnapshot, look: Callable[[], LockSnapshot]) -> str:
@@ -235,8 +234,7 @@ def watch(status: LockSnapshot, look: Callable[[], LockSnapshot]) -> str:
         look: Returns the lock by now, with the same ``holder`` if that still has it.
     """
     ttl = status.renewal.ttl or _left(status)
-    give_up_at = time.monotonic() + seconds_to_watch(status)
-    while time.monotonic() < give_up_at:
+    while _since_renewal(status, ttl) < ttl * FROZEN_FOR:
         time.sleep(min(POLL_INTERVAL, ttl / 20))  # or a short ttl hides its renewals
         latest = look()
         if latest.holder != status.holder:
@@ -248,10 +246,10 @@ def watch(status: LockSnapshot, look: Callable[[], LockSnapshot]) -> str:
 
 
 def _since_renewal(status: LockSnapshot, ttl: float) -> float:
-    """Seconds since the holder has renewed its lock. That of a workflow may last beyond its ttl."""
+    """Seconds since the holder has renewed its lock. Queued steps prolong that beyond its ttl."""
     flow = status.workflow
-    if flow and (flow.running or flow.queued):
-        return flow.idle_for or 0.0
+    if flow and flow.idle_for is not None and flow.queued:
+        return flow.idle_for
     return ttl - _left(status)
 
 

@@ -42,10 +42,10 @@ def ask(store, key):
 
 
 @pytest.fixture
-def one_is_dead(ask, monkeypatch):
-    monkeypatch.setattr(alive, "LEAST_TTL_LEFT", 10.0)  # of a ttl of 30 s
+def one_is_dead(ask, store, key):
     ask("3.first")
-    ask("3.second", THERE, ttl=200.0)
+    ask("3.second", THERE)
+    store.renew(key, "3.second", 200.0)  # as if that had been 400 s ago
 
 
 def ids(app, key):

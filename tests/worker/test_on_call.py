@@ -116,7 +116,6 @@ def test_why_reports_a_dead_worker_and_the_redelivery_of_its_messages(shop, priv
     dead.kill()
 
     with not_expiring(private_server.url(2), lost, ttl=40.0):
-        # In a shell, because only the task says how often its lock has to be renewed.
         wait_until(lambda: "appears to be dead" in in_a_shell(shop, "why", lost)[1], "it is dead")
         assert re.search(r"shop_app.bill:\w+ +dead ", in_a_shell(shop, "list")[1])
     # By now, the dead worker's place may have lapsed or not.

@@ -30,11 +30,11 @@ def test_each_command_makes_a_fixed_number_of_store_scans_and_reads(
     for sku in range(LOCKS):
         key = take(f"holds-{sku}", sku)
         take(f"waits-{sku}", sku, Place())
-    for name in ("statuses", "seats", "lines"):
+    for name in ("statuses", "seats_and_renewals", "lines"):
         setattr(store, name, Mock(wraps=getattr(store, name)))
 
     singleton_says(*command.format(key=key).split())
 
     assert store.statuses.call_count == looks
-    assert sum(len(call.args[0]) for call in store.seats.call_args_list) == seats
+    assert sum(len(call.args[0]) for call in store.seats_and_renewals.call_args_list) == seats
     assert sum(len(call.args[0]) for call in store.lines.call_args_list) == lines
