@@ -8,7 +8,7 @@ from redis_server import RedisServer
 from support.apps.worker_app import open_gate
 from support.patience import patient
 from support.tasks.held_messages import held_queue, pass_on
-from support.tasks.scope_tasks import bound_to, hold_once_in_line, return_at_once
+from support.tasks.scope_tasks import bound_to, hold_once_in_line, retry_after_gate, return_at_once
 from support.waiting import DEADLINE, wait_until
 from support.worker.tiers import SLOW
 
@@ -121,3 +121,24 @@ def test_a_restored_reservation_does_not_block_calls_if_the_results_were_lost_to
     private_server.restart()
 
     wait_until(lambda: not task.apply_async((label,), **send).is_duplicate, "it runs again")
+
+
+@SLOW
+def test_a_restored_lock_that_was_kept_for_a_finished_retry_expires(
+    start_worker, private_server, new_app, label
+):
+    settings = {"singleton_store_url": private_server.url(), "singleton_lock_reservation_ttl": 15}
+    worker = start_worker(pool="threads", **settings)
+    task = bound_to(new_app(**settings), retry_after_gate)
+    first = task.apply_async((label,), queue=worker.worker_queue)
+    wait_until(lambda: task.holder(label).state == "kept", "its lock is kept for the retry")
+    with private_server.client() as client:
+        client.save()
+    pass_on(label, worker)
+    assert first.get(timeout=DEADLINE) == label
+
+    private_server.restart()
+
+    assert task.holder(label).state == "kept"
+    with task.lock(label):  # waits for the expiry
+        assert task.holder(label).task_id == ""
