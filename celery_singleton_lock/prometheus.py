@@ -28,6 +28,7 @@ from prometheus_client.registry import Collector
 
 from .app.locks import AppLocks
 from .app.schedules import beat_intervals
+from .app.task_pauses import is_lock
 from .app.this_worker import call_in_spawned_children
 from .inspection import Locks
 from .inspection.snapshots import LockSnapshot, with_limits, with_seats
@@ -269,7 +270,9 @@ class _Watch(Collector):
         for_rate = gauge("celery_singleton_waiting_for_rate", "Tasks waiting for a rate limit")
         by_name = defaultdict(list)
         locks = Locks(self._app)
-        found = with_seats(locks, locks, with_workflows=False)
+        # No gauge counts queued calls, and a deep queue would make each scrape slow.
+        statuses = filter(is_lock, locks._statuses(with_queued=False))
+        found = with_seats(locks, statuses, with_workflows=False)
         # Rates and overrides matter only to a line.
         waited_for = with_limits(locks, (status for status in found if status.waiting))
         for lock in (*waited_for, *(status for status in found if not status.waiting)):

@@ -47,3 +47,20 @@ def test_finished_orders_add_nothing_to_what_redis_sends(private_server, who):
 
         assert len(office.call_keys()) == 202
         assert bytes_sent() < without + 10 * len(record)
+
+
+@pytest.mark.parametrize("scope", ["one_in_total", "one_queued_one_running"])
+def test_queued_calls_add_no_script_to_a_scrape(private_server, scope):
+    url = private_server.url()
+    with private_server.client() as client, closing(store_from_url(url, "the test")) as store:
+        office = BoxOffice(
+            store, lock_scope=scope, on_conflict=None, lock_args=None, lock_name=None
+        )
+        for number in range(20):
+            office.buy.delay("gig", number)
+        client.config_resetstat()
+
+        list(prometheus._Watch(office.app).collect())
+
+        assert "cmdstat_evalsha" not in client.info("commandstats")
+        assert len(list(locks(office.app))) == 20
