@@ -89,7 +89,7 @@ def _still_running() -> list[str]:
                 if owner and thread.name in DISMISSALS:
                     # Again and again, because a renewal that is under way puts its lease back.
                     DISMISSALS[thread.name](owner, thread, patch)
-                thread.join(0.1)
+                thread.join(0.01)
                 if time.monotonic() > deadline:
                     break
     return [thread.name for thread in _of_this_test if thread.is_alive()]
@@ -120,6 +120,7 @@ def _dismiss_renewer(renewer: Any, _: threading.Thread, patch: pytest.MonkeyPatc
     with renewer._mutex:
         renewer._queues.clear()
         renewer._unanswered = None
+        renewer._woken_for = 0.0  # or it sleeps until its last lease would have been due
         renewer._changed.notify()
 
 
