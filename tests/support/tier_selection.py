@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -80,7 +81,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def _may_be_quick(path: Path) -> bool:
     text = path.read_text("utf-8")
     if path.is_relative_to(TESTS / "unit"):
-        return "pytestmark = pytest.mark.lengthy" not in text
+        return not re.search(r"^pytestmark = .*mark\.lengthy", text, re.MULTILINE)
     return "mark.quick" in text or "QUICK" in text
 
 

@@ -25,6 +25,8 @@ from celery_singleton_lock.locking.stores.base import LockRequest
 from support.hearing import hearing
 from support.unit.another_run import THEM, another_ends_when_waited_for, another_runs
 
+pytestmark = pytest.mark.by_version
+
 
 @pytest.fixture
 def app():

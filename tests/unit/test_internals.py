@@ -38,7 +38,7 @@ from celery_singleton_lock.worker.request import SingletonRequest
 from celery_singleton_lock.worker.worker_check import StoreCheck
 from support.pages import ROOT
 
-pytestmark = pytest.mark.lengthy
+pytestmark = [pytest.mark.lengthy, pytest.mark.by_version]
 
 #: kombu's module for SQS imports boto3.
 ON_SQS = [pytest.mark.nightly(part="sqs"), pytest.mark.by_version]

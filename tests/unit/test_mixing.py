@@ -28,7 +28,7 @@ from support import django_settings
 from support.tasks.orders import Order, place_order
 from support.unit.another_run import another_runs
 
-pytestmark = pytest.mark.lengthy
+pytestmark = [pytest.mark.lengthy, pytest.mark.by_version]
 
 
 def new_app(**options):

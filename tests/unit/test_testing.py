@@ -36,6 +36,8 @@ from celery_singleton_lock.testing import (
 )
 from support.hearing import hearing
 
+pytestmark = pytest.mark.by_version
+
 
 def new_app(**conf):
     app = Celery("shop", set_as_current=False, broker="memory://", backend="cache+memory://")

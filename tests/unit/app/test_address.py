@@ -16,6 +16,8 @@ from celery_singleton_lock.locking.stores.client.endpoint import COMMAND_TIMEOUT
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.redis import RedisStore
 
+pytestmark = pytest.mark.by_version
+
 SECRET = "s3cr3t-pw"
 
 

@@ -22,6 +22,8 @@ from celery_singleton_lock.locking import renewal
 from celery_singleton_lock.locking.lease import UncertainLease
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.by_version
+
 
 class Calls(Task):
     """As in Flask's documentation."""

@@ -24,6 +24,8 @@ from support import waiting
 from support.servers import missing
 from support.waiting import DEADLINE
 
+pytestmark = pytest.mark.by_version
+
 
 def spin():
     """Runs Python bytecode until it is stopped."""

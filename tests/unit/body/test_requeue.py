@@ -20,6 +20,8 @@ from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.messages.requeueing import BrokerDownError, RequeueError
 from support.unit.delivered import delivered
 
+pytestmark = pytest.mark.by_version
+
 OTHER = Claimant("other", "celery@there", 12)
 
 

@@ -16,6 +16,8 @@ from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.messages.headers import PINNED_KEY
 from support.unit.messages import Hands
 
+pytestmark = pytest.mark.by_version
+
 
 class AddsRegion(Task):
     """Somebody's base class that adds an argument before the body runs."""

@@ -31,6 +31,8 @@ from support.unit.delivered import delivered
 from support.unit.messages import Hands
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.by_version
+
 
 @pytest.fixture
 def app():

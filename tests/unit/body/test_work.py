@@ -11,6 +11,8 @@ from celery_singleton_lock import LeaseLostError
 from celery_singleton_lock.body.work import Work
 from celery_singleton_lock.callers.results import Interrupted
 
+pytestmark = pytest.mark.by_version
+
 
 @pytest.fixture
 def run_body(new_lease):

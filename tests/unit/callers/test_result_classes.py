@@ -15,6 +15,8 @@ from celery_singleton_lock.callers.results import SingletonResult
 from celery_singleton_lock.errors import Holder
 from celery_singleton_lock.testing import held
 
+pytestmark = pytest.mark.by_version
+
 HOLDER = Holder("first", "celery@there", 7, 1763700000.0, 5)
 
 

@@ -36,6 +36,8 @@ from celery_singleton_lock.testing import fresh_locks, held, lose, store_away
 from support.unit.messages import Hands
 from support.waiting import DEADLINE, wait_until
 
+pytestmark = pytest.mark.by_version
+
 tenant = ContextVar("tenant", default="public")
 
 OPTIONS = {

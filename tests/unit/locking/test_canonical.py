@@ -17,6 +17,8 @@ from celery_singleton_lock.errors import KeyDerivationError
 from celery_singleton_lock.locking.canonical import encode, make_encode
 from golden_calls import Colour, Level, Size, of_value
 
+pytestmark = pytest.mark.by_version
+
 Pair = namedtuple("Pair", "one two")
 
 

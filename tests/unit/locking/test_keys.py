@@ -27,6 +27,8 @@ from celery_singleton_lock.locking.keys import BUCKETS, check_key_prefix
 from golden_calls import Colour, Level, Size, decrement, every_kind, f, key, of_value
 from support.unit.call_strategies import P, calls, signatures
 
+pytestmark = pytest.mark.by_version
+
 
 def through(serializer: str, value: Any) -> Any:
     """What the worker gets of what the client sends."""

@@ -25,6 +25,8 @@ from celery_singleton_lock.messages.headers import HEADER, Waiting
 from celery_singleton_lock.messages.requeueing import BrokerDownError, RequeueError
 from support.unit.messages import OPTIONS, Hands, parts
 
+pytestmark = pytest.mark.by_version
+
 #: What is said to the publisher, and not sent.
 NOT_OF_A_MESSAGE = {
     "add_to_parent",

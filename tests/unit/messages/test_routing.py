@@ -15,6 +15,8 @@ from kombu.common import Broadcast
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.routing import _overlap, message_source
 
+pytestmark = pytest.mark.by_version
+
 DIRECT, TOPIC, FANOUT, HEADERS, HASH = (
     Exchange(kind, type=kind) for kind in ("direct", "topic", "fanout", "headers", "x-random")
 )

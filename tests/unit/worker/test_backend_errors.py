@@ -24,6 +24,8 @@ from celery_singleton_lock.worker import request as request_module
 from celery_singleton_lock.worker.local_redelivery import LocalRedelivery
 from support import django_settings
 
+pytestmark = pytest.mark.by_version
+
 
 @pytest.fixture
 def request_(receive, monkeypatch):

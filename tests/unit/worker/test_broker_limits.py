@@ -19,6 +19,8 @@ from celery_singleton_lock.worker.brokers.limits import (
     learn_from_errors,
 )
 
+pytestmark = pytest.mark.by_version
+
 #: Seconds for which the oldest unacknowledged message has been in the worker.
 OLDEST = 60
 

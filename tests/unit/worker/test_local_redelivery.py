@@ -13,6 +13,8 @@ from celery_singleton_lock.messages.requeueing import RequeueError
 from celery_singleton_lock.worker import local_redelivery
 from celery_singleton_lock.worker.local_redelivery import LocalRedelivery
 
+pytestmark = pytest.mark.by_version
+
 
 def new_request(channel, is_acknowledged, **more):
     return SimpleNamespace(

@@ -14,6 +14,8 @@ from kombu import Queue
 
 from celery_singleton_lock.worker.brokers.prefetch import PrefetchRotation, counts_per_consumer
 
+pytestmark = pytest.mark.by_version
+
 NAME = "orders"
 
 

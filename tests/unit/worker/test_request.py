@@ -25,6 +25,8 @@ from celery_singleton_lock.worker.request import SingletonRequest
 from celery_singleton_lock.worker.request_class import combined_request
 from support.hearing import hearing
 
+pytestmark = pytest.mark.by_version
+
 
 class Counting(Request):
     pass

@@ -19,6 +19,8 @@ from celery_singleton_lock.app.schedules import DAY, beat_intervals
 from celery_singleton_lock.worker import startup_warnings
 from celery_singleton_lock.worker.startup_warnings import warnings_on_tasks
 
+pytestmark = pytest.mark.by_version
+
 
 @pytest.fixture
 def app():

@@ -14,6 +14,8 @@ from celery.worker.control import Panel
 from celery_singleton_lock.worker import revokes
 from celery_singleton_lock.worker.received import note_in_pool
 
+pytestmark = pytest.mark.by_version
+
 
 @pytest.fixture
 def start(receive):

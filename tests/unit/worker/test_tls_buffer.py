@@ -8,6 +8,8 @@ import pytest
 
 from celery_singleton_lock.worker.brokers.tls_buffer import TlsBuffer
 
+pytestmark = pytest.mark.by_version
+
 
 @pytest.fixture
 def worker():
