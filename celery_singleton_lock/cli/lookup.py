@@ -36,6 +36,7 @@ from ..locking.keys import (
     is_wildcard,
     lock_name_of,
     lock_of_call,
+    lock_of_queued,
     lock_told_by,
     name_and_digest,
     named_lock_key,
@@ -100,7 +101,7 @@ def find_call_entry(app: Any, typed: str, task_id: str | None) -> LockSnapshot |
     if _WITH_NAME.search(typed):
         found = list(call_entries(app, lambda key: is_named(lock_of_call(key))))
         newest = (status for status in Locks(app) if is_queued_key(status.key) and status.holder)
-        named = [status for status in newest if is_named(status.key.replace("}:queued:", "}:", 1))]
+        named = [status for status in newest if is_named(lock_of_queued(status.key))]
         found += with_seats(Locks(app), named)
     if not found and not task_id:
         # A text with a lock in it is about that lock, unless all of it is a task id.

@@ -9,7 +9,7 @@ from ..locking.keys import is_wildcard, wildcard_key
 from . import Locks
 from .descriptions import age, amount, precise_span, short, span
 from .liveness import DEAD, GONE, SILENT, RunStates
-from .snapshots import LockSnapshot, survey, with_limits, with_seats
+from .snapshots import LockSnapshot, shown_keys, survey, with_limits, with_seats
 from .workflows import FETCHED
 
 #: What became of the holder's run → the state in the table, and the colour of a row that needs
@@ -39,7 +39,9 @@ def all_locks(locks: Locks) -> tuple[list[LockSnapshot], list[TaskPause]]:
     for task_pause in paused:
         key = wildcard_key(locks.key_prefix, task_pause.lock_name)
         tasks[key] = tasks.get(key, LockSnapshot(key, None))._replace(pause=task_pause.pause)
-    found = [*with_limits(locks, with_seats(locks, statuses)), *tasks.values()]
+    keys = shown_keys(statuses)
+    snapshots = with_limits(locks, with_seats(locks, statuses))
+    found = [*(status._replace(key=keys[status.key]) for status in snapshots), *tasks.values()]
     return found, [task_pause for task_pause in paused if not task_pause.is_complete]
 
 

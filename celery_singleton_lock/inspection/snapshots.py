@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ..app.task_pauses import TaskPause, find_task_pauses, is_lock, is_of_task
 from ..errors import Holder
-from ..locking.keys import is_wildcard, lock_name_of, wildcard_key
+from ..locking.keys import is_wildcard, lock_name_of, lock_of_queued, wildcard_key
 from ..locking.stores.base import LockStatus, Renewal, Seat
 from ..locking.stores.limits import Limits, Override, RateUse, limit_in_force
 from ..locking.stores.terms import PLAIN
@@ -205,6 +205,12 @@ def with_limits(locks: Locks, found: Iterable[LockSnapshot]) -> list[LockSnapsho
 def _is_plain(status: LockSnapshot) -> bool:
     """Whether one run holds the lock, and its tasks have neither a limit nor a rate."""
     return status.own_limit == 1 and {task.terms for task in status.tasks} == {PLAIN}
+
+
+def shown_keys(statuses: Iterable[LockStatus]) -> dict[str, str]:
+    """Each key → the one that people see. A queued call stands for its lock, if that is unused."""
+    locks = {status.key: lock_of_queued(status.key) for status in statuses}
+    return {key: key if lock in locks else lock for key, lock in locks.items()}
 
 
 def lock_snapshot(locks: Locks, key: str) -> LockSnapshot:

@@ -25,7 +25,7 @@ from ..descriptions import (
 from ..layout import lines, plural, remedy, singleton_command, with_details
 from ..liveness import RunStates
 from ..remote import IS_BROKER_DOWN
-from ..snapshots import LockSnapshot, survey, with_limits, with_seats
+from ..snapshots import LockSnapshot, shown_keys, survey, with_limits, with_seats
 from ..typed import InputError
 from ..typed.calls import TypedCall, find_call, similar_lock_hints
 from ..typed.names import (
@@ -143,12 +143,19 @@ def _locks_named(
     elif pauses or tasks:
         name = find_lock_name(app, text)
     paused = next((task_pause for task_pause in pauses if task_pause.lock_name == name), None)
+    keys = shown_keys(found)
+
+    def is_named(status: LockStatus) -> bool:
+        spellings = status, status._replace(key=keys[status.key])
+        return bool(match_locks(text, spellings, locks.key_prefix))
+
     if name:
         named = [status for status in found if lock_name_of(status.key) == name]
     else:
-        named = match_locks(text, found, locks.key_prefix)
+        named = list(filter(is_named, found))
     whole = [tasks[name]] if name in tasks else []
-    return [*whole, *with_limits(locks, with_seats(locks, named))], paused, meant
+    snapshots = with_limits(locks, with_seats(locks, named))
+    return [*whole, *(one._replace(key=keys[one.key]) for one in snapshots)], paused, meant
 
 
 def _explain_locks(

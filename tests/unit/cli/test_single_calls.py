@@ -136,3 +136,23 @@ def test_each_command_shows_a_queued_call_and_it_can_be_released(
     assert singleton_says("holder", "sync", "18")[0] == 1
     assert singleton_says("release", short(sync.lock(17).key), "--yes")[0] == 0
     assert not sync.delay(17).is_duplicate
+
+
+@pytest.mark.parametrize("lock_args", [None, "event"])
+@pytest.mark.parametrize("scope", ["one_in_total", "one_queued_one_running"])
+def test_a_queued_call_is_listed_explained_and_released_under_the_name_of_its_free_lock(
+    app, singleton_says, scope, lock_args
+):
+    @app.task(base=SingletonTask, name="sync", shared=False, lock_scope=scope, lock_args=lock_args)
+    def sync(event): ...
+
+    queued = sync.delay("gig")
+
+    (row,) = singleton_says("list")[1].splitlines()[1:]
+    name, state, task_id, *_ = row.split()
+    assert (name, state, task_id) == (short(sync.lock("gig").key), "reserved", queued.id)
+    for typed in name, "sync", sync.lock("gig").key:
+        said = singleton_says("why", typed)[1]
+        assert said.startswith(f"{name}\n  The lock is reserved for task {queued.id}"), typed
+    assert singleton_says("release", name, "--yes")[0] == 0
+    assert not sync.delay("gig").is_duplicate
