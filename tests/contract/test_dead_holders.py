@@ -90,9 +90,13 @@ def hold(app, store_and_clock, monkeypatch):
     return lambda kind, ttl: Holding(store, sync.lock().key, kind, ttl)
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def while_waiting(clock, monkeypatch):
-    """A list of what happens each time that a command has slept, by the stopped clock."""
+    """A list of what happens each time that a command has slept.
+
+    The commands go by the store's clock. Otherwise a workflow that is no older at their second look
+    would seem to have reported meanwhile.
+    """
     events = []
 
     def sleep(seconds):
@@ -157,7 +161,7 @@ def test_release_spares_a_holder_that_was_frozen_for_less_than_half_its_ttl(
 @pytest.mark.parametrize("dead_for", [13.0, 20.0])
 @pytest.mark.parametrize("kind", KINDS)
 def test_release_frees_a_dead_holder_after_half_its_ttl(
-    app, hold, clock, while_waiting, singleton_says, kind, dead_for
+    app, hold, clock, singleton_says, kind, dead_for
 ):
     key, died_at = hold(kind, 30.0).key, clock()
     clock.advance(dead_for)
