@@ -58,18 +58,20 @@ def split_call(text: str) -> TypedCall:
     except ValueError:  # a single quotation mark, as in O'Brien
         name, *rest = text.split()
     call = TypedCall(name)
+    headers = []
+    plain = []
     words = iter(rest)
     for word in words:
         option, _, value = word.partition("=")
         if option == "--header":
-            call = call._replace(headers=[*call.headers, parse_header(value or next(words, ""))])
+            headers.append(parse_header(value or next(words, "")))
         elif option in ("-a", "--args"):
             call = call._replace(args=parse_args(value or next(words, "")))
         elif option in ("-k", "--kwargs"):
             call = call._replace(kwargs=parse_kwargs(value or next(words, "")))
         elif word != "--":
-            call = call._replace(words=[*call.words, word])
-    return call
+            plain.append(word)
+    return call._replace(words=plain, headers=headers)
 
 
 class Call(NamedTuple):
