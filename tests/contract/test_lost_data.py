@@ -64,9 +64,7 @@ def new_lease(app, name="stock", terms=Terms()):  # noqa: B008
         Claimant("", "here", 1),
         waits_for_restores=True,
     )
-    lease = StoreLease(AppLocks.of(app).store, request)
-    lease.may_block = False
-    return lease
+    return StoreLease(AppLocks.of(app).store, request)
 
 
 def has_to_wait(app, name="stock"):

@@ -7,6 +7,8 @@ from typing import Any
 
 from redis.exceptions import ReadOnlyError, ResponseError
 
+from ..constants import REDIS_TIMER_SLACK
+
 Value = str | int
 Command = tuple[Value | bytes, ...]
 
@@ -36,6 +38,8 @@ def _answer_or_error(connection: Any, question: Command) -> Any:
 
     The error gets the attribute ``question``, because its text may not say what was refused.
     """
+    if question[0] == "WAIT":  # the socket's timeout may be shorter, so it counts only after that
+        connection.can_read(timeout=int(question[2]) / 1000 + REDIS_TIMER_SLACK)
     try:
         return connection.read_response()
     except ResponseError as error:

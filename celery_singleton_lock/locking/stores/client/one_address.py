@@ -1,20 +1,25 @@
 """One address without ``confirm``: if there is a replica behind it, that confirms each new lock.
 
 A managed Redis has one address, and moves it to a replica in a failover. But locks must not depend
-on a replica that nobody has asked for. So only new locks need it, and only for a while after it has
-stopped confirming them: it may be taking over, and then this server must not grant any more.
+on a replica that nobody has asked for. So only new locks need it, and they wait only for as long as
+it may be taking over, because this server must not grant any then:
 
-That time is counted in Redis, so that all processes wait together, and only once.
+- A replica that is loading its copy, or lags, is not taking over. Locks go on unconfirmed.
+- One that is gone, or whose offset stands still, may be. New locks wait for some seconds.
+
+``replica.lua`` tells these apart and counts the time, so all processes wait together, and once.
 """
 
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...keys import fencing_and_line_keys, probe_key
+from ..constants import ADDRESS_MOVES_WITHIN
 from ..scripts import load_script
 from .connections import (
     Connections,
@@ -27,95 +32,229 @@ from .connections import (
 
 REPLICA = load_script("replica")
 
-#: Seconds for which no lock is granted after the replica has disconnected. One that is promoted
-#: does that first, and the address follows it within a few seconds.
-ADDRESS_MOVES_WITHIN = 6.0
-#: The same if it is still connected but silent, as when this server is cut off from it. A provider
-#: needs time to notice that.
+#: Seconds for which no lock is granted after the replica has gone silent, as when this server is
+#: cut off from it. A provider needs time to notice that.
 FAILS_OVER_WITHIN = 30.0
-#: Seconds between two looks for a replica. Each is sent with a request for a lock.
+#: Seconds in which a replica that only lags reports a higher offset. It reports once a second.
+MOVES_WITHIN = 2.0
+#: Seconds for which a replica that lags is not asked to confirm, because that blocks the caller.
+TRY_AGAIN_AFTER = 10.0
+#: Seconds between two looks at INFO while there is no replica, or while locks wait.
 LOOK_EVERY = 1.0
-#: The same after we have given up on a connected replica, because each look waits for that.
-LOOK_AGAIN_AFTER = 10.0
+#: Seconds after which a process notes again that the replica confirms, in case of a flush.
+NOTE_EVERY = 60.0
 
 _INFO = ("INFO", "replication")
 
 
+class _Replica(NamedTuple):
+    """The replica that could take over. The fields are arguments of ``replica.lua``."""
+
+    replication_id: str
+    finding: str
+    progress: int
+
+
+class _Doubt(NamedTuple):
+    """A replica that has not confirmed, and until when that counts, by the monotonic clock."""
+
+    replica: _Replica
+    is_lagging: bool = False
+    until: float = 0.0
+
+    def still_describes(self, replica: _Replica) -> bool:
+        """Whether INFO shows nothing that would make it worth another WAIT."""
+        if not self.is_lagging:
+            return replica == self.replica
+        is_same = replica == self.replica._replace(progress=replica.progress)
+        return is_same and time.monotonic() < self.until
+
+    def objection(self) -> NotConfirmedError | None:
+        """Why no lock may be granted now, if that is so."""
+        left = self.until - time.monotonic()
+        if self.is_lagging or left <= 0:
+            return None
+        is_gone = self.replica.finding == "gone"
+        what = "has lost its replica" if is_gone else "has a replica that has gone silent"
+        error = NotConfirmedError(
+            f"{what}. That may be taking over, so new locks wait for up to {math.ceil(left)} s"
+        )
+        error.retry_in = min(left, LOOK_EVERY)
+        return error
+
+
 class OneAddress(Connections):
-    """The connections to a server that may or may not have a replica."""
+    """The connections to a server that may or may not have a replica.
+
+    Attributes:
+        is_confirming: Whether a replica has confirmed the last lock.
+    """
 
     def __init__(self, new_connection: Callable[[], Any]) -> None:
         super().__init__(new_connection)
-        self._is_confirming = False
+        self.is_confirming = False
+        self._doubt: _Doubt | None = None
         self._looks_at = 0.0
-        #: Why no lock may be granted before the next look.
-        self._objection: NotConfirmedError | None = None
-        #: The replication id of a server that is known to have had its wait, if it needed one.
-        self._alone = ""
+
+    @property
+    def is_lagging(self) -> bool:
+        """Whether the last lock was not confirmed, because the replica lags."""
+        doubt = self._doubt
+        return bool(doubt and doubt.is_lagging and doubt.replica.finding == "connected")
 
     def run(self, call: ScriptCall, is_moving: bool = False) -> tuple[Any, bool]:
         """Call a script. If it may grant a lock, have that confirmed, or look for a replica."""
         if not call.is_confirmed:
             return super().run(call, is_moving)
-        if self._is_confirming:
-            outcome, replicas = self._run_followed_by(call, waiting_for(1))
-            if _is_confirmation(replicas):
-                return outcome
-            self._is_confirming = False
-            self._looks_at = 0.0
-            self._look(call, self.command(*_INFO))
+        if self._doubt and self._doubt.objection():
+            self._check_still_waiting(call)
+        if self.is_confirming:
+            outcome, answer = self._run_followed_by(call, waiting_for(1))
+            server = self._server
+            doubt = self._after_wait(call, answer)
         elif time.monotonic() >= self._looks_at:
             outcome, info = self._run_followed_by(call, _INFO)
-            self._look(call, info)
-        elif objection := self._objection:
-            raise NotConnectedError from objection
+            server = self._server
+            doubt = self._look(call, info)
         else:
-            outcome = super().run(call)
+            return super().run(call)
+        if self._server != server:  # the address has moved since, so the grant was the old one's
+            return self.run(call)
+        if objection := doubt and doubt.objection():
+            raise objection
         return outcome
 
-    def _look(self, call: ScriptCall, info: Any) -> None:
-        """Decide how to go on, given the answer to INFO. Raises if ``call`` may not count."""
-        objection = None
-        next_look = math.inf  # a Redis user that may lock need not be allowed to send INFO
-        if isinstance(info, str):
-            objection, next_look = self._try_replica(call, as_fields(info))
-        self._objection = objection
-        self._looks_at = time.monotonic() + next_look
-        if objection:
-            self.close()  # the address may lead to another server by now
-            raise objection
+    def close(self) -> None:
+        """Close the connections, and look again, because the address may lead elsewhere now."""
+        self._looks_at = 0.0
+        super().close()
 
-    def _try_replica(
-        self, call: ScriptCall, about: dict[str, str]
-    ) -> tuple[NotConfirmedError | None, float]:
-        """Have a replica confirm all that was written. Returns any objection, and when to look."""
-        primary = about.get("master_replid", "")
-        is_connected = any("state=online" in value for value in about.values())
-        may_have_left = about.get("repl_backlog_active") == "1" and primary != self._alone
-        if not (is_connected or may_have_left):
-            return None, LOOK_EVERY
-        prefix, _, _ = str(call.values[0]).partition("{")
-        bucket, _ = fencing_and_line_keys(probe_key(prefix))
-        asking = ScriptCall(REPLICA, 1, (bucket, primary, "connected" if is_connected else "gone"))
-        wait = waiting_for(1 if is_connected else 0)
-        (unconfirmed_ms, _), replicas = self._run_followed_by(asking, wait)
-        if isinstance(replicas, Exception):  # the server does not allow WAIT
-            return None, LOOK_AGAIN_AFTER
-        if _is_confirmation(replicas):
-            super().run(asking._replace(values=(bucket, primary, "confirming")))
-            self._alone = ""
-            self._is_confirming = True
-            return None, 0.0
-        patience = FAILS_OVER_WITHIN if is_connected else ADDRESS_MOVES_WITHIN
-        if unconfirmed_ms is None or unconfirmed_ms / 1000 >= patience:
-            self._alone = primary
-            return None, LOOK_AGAIN_AFTER if is_connected else LOOK_EVERY
-        objection = NotConfirmedError(
-            "has a replica that has stopped confirming locks. It may be taking over, so new locks "
-            f"wait for up to {patience:g} s"
-        )
-        objection.retry_in = 0.0 if is_connected else LOOK_EVERY
-        return objection, LOOK_EVERY
+    def _check_still_waiting(self, call: ScriptCall) -> None:
+        """Raise if new locks still wait. The script is not sent, because it would grant in vain."""
+        doubt = self._doubt
+        if time.monotonic() >= self._looks_at:
+            doubt = self._look(call, self._answer(*_INFO))
+        if objection := doubt and doubt.objection():
+            raise NotConnectedError from objection
+
+    def _after_wait(self, call: ScriptCall, answer: Any) -> _Doubt | None:
+        """Decide how to go on, given the answer to the WAIT that has followed a lock."""
+        if not _is_confirmation(answer):
+            self._settle(None, 0.0)  # so that no other thread skips both WAIT and INFO
+            return self._look(call, self._answer(*_INFO), misses=int(answer == 0))
+        if time.monotonic() >= self._looks_at:
+            self._note_confirmation(call)
+        return None
+
+    def _look(self, call: ScriptCall, info: Any, misses: int = 0) -> _Doubt | None:
+        """Decide how to go on, given the answer to INFO, and how many WAITs have just failed."""
+        if not isinstance(info, str):  # a Redis user that may lock need not be allowed to send it
+            return self._settle(None, math.inf)
+        # While a replica is listed, each lock is followed by INFO. Otherwise that one could be
+        # promoted between two looks, and this server would go on granting.
+        next_look = 0.0 if "\nslave0:" in info else LOOK_EVERY
+        replica = self._replica_in(info)
+        doubt = self._doubt
+        if replica is None:
+            return self._settle(None, next_look)
+        if misses:
+            doubt, is_new = self._report(call, replica)
+            # A second WAIT gives the offset time to move, so that a short lag delays nobody else.
+            if misses > 1 or not is_new:
+                return self._settle(doubt, next_look)
+        elif doubt and doubt.still_describes(replica):
+            return self._settle(doubt, next_look)
+        answer = self._try_replica(call, replica)
+        if isinstance(answer, Exception):  # the server does not allow WAIT
+            return self._settle(None, TRY_AGAIN_AFTER)
+        if not _is_confirmation(answer):
+            return self._look(call, self._answer(*_INFO), misses + 1)
+        self._note_confirmation(call)
+        return None
+
+    def _settle(self, doubt: _Doubt | None, next_look: float) -> _Doubt | None:
+        """Go on without confirmations, and look again after so many seconds."""
+        if doubt and doubt.objection():
+            self.close()  # so that the next look follows the address
+            next_look = LOOK_EVERY
+        self._doubt = doubt
+        self._looks_at = time.monotonic() + next_look
+        self.is_confirming = False
+        return doubt
+
+    def _replica_in(self, info: str) -> _Replica | None:
+        """The replica that could take over. One that is loading has the offset 0, and cannot."""
+        about = as_fields(info)
+        replication_id = about.get("master_replid", "")
+        listed = [value for name, value in about.items() if re.fullmatch(r"slave\d+", name)]
+        offset = max((_number("offset", each) for each in listed if "=online" in each), default=0)
+        if offset:
+            return _Replica(replication_id, "connected", offset)
+        if listed or about.get("repl_backlog_active") != "1":
+            return None
+        return _Replica(replication_id, "gone", self._syncs())
+
+    def _syncs(self) -> int:
+        """How often a replica has connected to this server; 0 if that is unknown.
+
+        ``sync_full`` would also count each backup by ``redis-cli --rdb``, which sends no PSYNC.
+        """
+        return _number("cmdstat_psync:calls", str(self._answer("INFO", "commandstats")))
+
+    def _try_replica(self, call: ScriptCall, replica: _Replica) -> Any:
+        """The answer to WAIT, after a write. That confirms all earlier writes too."""
+        write = ("HSET", _first_bucket(call), "asked", 1)
+        wait = waiting_for(int(replica.finding == "connected"))
+        (written, answer), _ = self._ask((write, wait))
+        if isinstance(written, Exception):
+            raise written
+        return answer
+
+    def _note_confirmation(self, call: ScriptCall) -> None:
+        """From now on, have each lock confirmed. Note in Redis that this primary has a replica."""
+        self._looks_at = time.monotonic() + NOTE_EVERY
+        self._doubt = None
+        self.is_confirming = True
+        replication_id = as_fields(str(self._answer(*_INFO))).get("master_replid", "")
+        self._run_script(call, _Replica(replication_id, "confirming", self._syncs()))
+
+    def _report(self, call: ScriptCall, replica: _Replica) -> tuple[_Doubt, bool]:
+        """Report a missed confirmation. Returns what follows, and whether the silence is new."""
+        answer = self._run_script(call, replica)
+        if answer is None:
+            return _Doubt(replica), False
+        state, age_ms = answer
+        began_at = time.monotonic() - age_ms / 1000
+        if state == "lagging":
+            return _Doubt(replica, True, began_at + TRY_AGAIN_AFTER), False
+        if replica.finding == "gone":
+            return _Doubt(replica, False, began_at + ADDRESS_MOVES_WITHIN), False
+        return _Doubt(replica, False, began_at + FAILS_OVER_WITHIN), age_ms / 1000 < LOOK_EVERY
+
+    def _run_script(self, call: ScriptCall, replica: _Replica) -> Any:
+        replication_id, finding, progress = replica
+        run_id, _, _ = self._server.partition("@")
+        times_ms = round(MOVES_WITHIN * 1000), round(TRY_AGAIN_AFTER * 1000)
+        values = _first_bucket(call), replication_id, run_id, finding, progress, *times_ms
+        answer, _ = super().run(ScriptCall(REPLICA, 1, values))
+        return answer
+
+    def _answer(self, *command: str) -> Any:
+        """The answer to a plain command, or the server's error in its place."""
+        (answer,), _ = self._ask((command,))
+        return answer
+
+
+def _first_bucket(call: ScriptCall) -> str:
+    prefix, _, _ = str(call.values[0]).partition("{")
+    bucket, _ = fencing_and_line_keys(probe_key(prefix))
+    return bucket
+
+
+def _number(name: str, text: str) -> int:
+    """The number after ``name=`` in an answer to INFO; 0 if there is none."""
+    found = re.search(rf"{name}=(\d+)", text)
+    return int(found[1]) if found else 0
 
 
 def _is_confirmation(answer: Any) -> bool:

@@ -5,12 +5,18 @@
 -- KEYS  line         the lock's line
 -- ARGV  own_token    the step's terms, as an owner token that names its workflow; "" if it has none
 -- ARGV  own_fencing  fencing token of the inner lock, by which a second request finds the first
+-- ARGV  [is_unused]  1 to take the start back instead, because the step has not used it
 -- Returns  nil if the step may start; else JSON, as for a refusal of acquire.lua
 --
 -- USES  clock paused_by admission starts rate
 -- CONST HANDED_OVER_MS LONGEST_ASIDE_MS
 
-local pause, start = paused_by(), own_fencing .. " " .. own_token
+local start = own_fencing .. " " .. own_token
+if is_unused then
+  redis.call("ZREM", line .. ":starts", start)
+  return nil
+end
+local pause = paused_by()
 if pause then
   return cjson.encode({pause = pause})
 elseif not has_terms(own_token) or redis.call("ZSCORE", line .. ":starts", start) then
