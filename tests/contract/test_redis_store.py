@@ -31,9 +31,10 @@ from celery_singleton_lock.locking.stores.base import (
     Reserved,
     Window,
 )
-from celery_singleton_lock.locking.stores.calls import QueuedCall, Success
+from celery_singleton_lock.locking.stores.calls import QueuedCall
 from celery_singleton_lock.locking.stores.client.cluster import ClusterRoute
 from celery_singleton_lock.locking.stores.client.connections import NotConnectedError
+from celery_singleton_lock.locking.stores.data import Success
 from celery_singleton_lock.locking.stores.limits import Override
 from celery_singleton_lock.locking.stores.scripts import build_script
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES, LONGEST_DOZE

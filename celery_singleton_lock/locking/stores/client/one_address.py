@@ -74,10 +74,9 @@ class _Doubt(NamedTuple):
         left = self.until - time.monotonic()
         if self.is_lagging or left <= 0:
             return None
-        is_gone = self.replica.finding == "gone"
-        what = "has lost its replica" if is_gone else "has a replica that has gone silent"
         error = NotConfirmedError(
-            f"{what}. That may be taking over, so new locks wait for up to {math.ceil(left)} s"
+            "has a replica that has stopped confirming locks. It may be taking over, so new locks "
+            f"wait for up to {math.ceil(left)} s"
         )
         error.retry_in = min(left, LOOK_EVERY)
         return error
@@ -183,13 +182,12 @@ class OneAddress(Connections):
         return doubt
 
     def _replica_in(self, info: str) -> _Replica | None:
-        """The replica that could take over. One that is loading has the offset 0, and cannot."""
+        """The replica that could take over. One that is still receiving its copy cannot."""
         about = as_fields(info)
         replication_id = about.get("master_replid", "")
         listed = [value for name, value in about.items() if re.fullmatch(r"slave\d+", name)]
-        offset = max((_number("offset", each) for each in listed if "=online" in each), default=0)
-        if offset:
-            return _Replica(replication_id, "connected", offset)
+        if offsets := [_number("offset", each) for each in listed if "state=online" in each]:
+            return _Replica(replication_id, "connected", max(offsets))
         if listed or about.get("repl_backlog_active") != "1":
             return None
         return _Replica(replication_id, "gone", self._syncs())
@@ -220,7 +218,9 @@ class OneAddress(Connections):
 
     def _report(self, call: ScriptCall, replica: _Replica) -> tuple[_Doubt, bool]:
         """Report a missed confirmation. Returns what follows, and whether the silence is new."""
-        answer = self._run_script(call, replica)
+        # Only WAIT tells one that is loading from a new one that has had nothing to report yet.
+        is_loading = replica.finding == "connected" and replica.progress == 0
+        answer = None if is_loading else self._run_script(call, replica)
         if answer is None:
             return _Doubt(replica), False
         state, age_ms = answer

@@ -70,6 +70,7 @@ local function age_entry(key)
   entry.since_us = earlier(entry.since_us)
   entry.due_us = entry.due_us and earlier(entry.due_us)
   entry.earlier = entry.earlier and earlier_in_json(entry.earlier)
+  entry.started = entry.started and earlier_in_json(entry.started)
   if not is_running[string.match(entry.owner_token, "^(.-)%+?$")] then
     age(key)
   end
@@ -90,6 +91,7 @@ local RULES = {
   {"^line:flow:.*:%a+$", age_if_idle},
   {"^line", stay},
   {"^newest:", age, json_fields},
+  {"^succeeded:", age, json_fields},  -- it has no success yet, but only a start
   {"^burst:", stay},
   {"^called:", stay},
   {"^waiting:", stay},

@@ -4,6 +4,9 @@
 -- due, and earlier, a JSON list of the runs before it. Most calls succeed only once, and without
 -- such a long field Redis stores a hash in a fraction of the memory.
 --
+-- With an idempotency key, the field started names a run as JSON, from its grant to its release, and
+-- may be the only field. If that release is lost, it tells a repeat whose result to look for.
+--
 -- USES  ttl arguments
 -- CONST MOST_SUCCESSES
 -- LAZY
@@ -55,5 +58,27 @@ local function covering(key, call_due_us, length_us, covers_older)
       run.due_us = nil
       return run
     end
+  end
+end
+
+-- Note that a run has started. If an earlier one has not been released, return that one as JSON
+-- instead. It stays, because the new run may fail before it has looked for the result.
+local function note_start(key, new, lives_ms)
+  local packed = redis.call("HGET", key, "started") or ""
+  if packed ~= "" and cjson.decode(packed).fencing_token ~= new.fencing_token then
+    return packed
+  end
+  redis.call("HSET", key, "started", cjson.encode(new))
+  set_ttl(key, lives_ms)
+end
+
+local function note_release(key, task_id)
+  local packed, has_success = unpack(redis.call("HMGET", key, "started", "task_id"))
+  if (packed or "") == "" or cjson.decode(packed).task_id ~= task_id then
+    return
+  elseif has_success then
+    redis.call("HSET", key, "started", "")
+  else
+    redis.call("DEL", key)
   end
 end
