@@ -129,6 +129,27 @@ def test_a_call_after_the_window_runs(office, let_time_pass):
     assert office.ran == ["Bob's"] * 2
 
 
+def test_an_order_that_has_only_started_is_not_shown_as_a_success(office, let_time_pass):
+    place(office, killed_in_its_body)
+    let_time_pass(EXPIRED)
+
+    (record,) = office.store.call_keys("singleton:")
+
+    assert (office.store.holder(record), office.store.seats([record])) == (None, [[]])
+
+
+def test_a_later_lost_release_is_covered_too(office, let_time_pass):
+    place(office, killed_in_its_body)
+    let_time_pass(EXPIRED)
+    place(office, with_lost_release)
+    let_time_pass(EXPIRED)
+
+    repeat = office.buy.delay(*ORDER)
+    office.run_all()
+
+    assert (repeat.get(timeout=1), office.ran) == ("seat 7", ["Bob's"] * 2)
+
+
 def test_an_order_that_has_failed_leaves_nothing_in_the_store(office):
     place(office, fails)
 

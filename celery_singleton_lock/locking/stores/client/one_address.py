@@ -69,10 +69,18 @@ class _Doubt(NamedTuple):
         is_same = replica == self.replica._replace(progress=replica.progress)
         return is_same and time.monotonic() < self.until
 
+
+class _State(NamedTuple):
+    """What a process knows. It is replaced as a whole, so no thread sees half of a change."""
+
+    is_confirming: bool = False
+    doubt: _Doubt | None = None
+    looks_at: float = 0.0
+
     def objection(self) -> NotConfirmedError | None:
         """Why no lock may be granted now, if that is so."""
-        left = self.until - time.monotonic()
-        if self.is_lagging or left <= 0:
+        doubt = self.doubt
+        if doubt is None or doubt.is_lagging or (left := doubt.until - time.monotonic()) <= 0:
             return None
         error = NotConfirmedError(
             "has a replica that has stopped confirming locks. It may be taking over, so new locks "
@@ -83,69 +91,58 @@ class _Doubt(NamedTuple):
 
 
 class OneAddress(Connections):
-    """The connections to a server that may or may not have a replica.
-
-    Attributes:
-        is_confirming: Whether a replica has confirmed the last lock.
-    """
+    """The connections to a server that may or may not have a replica."""
 
     def __init__(self, new_connection: Callable[[], Any]) -> None:
         super().__init__(new_connection)
-        self.is_confirming = False
-        self._doubt: _Doubt | None = None
-        self._looks_at = 0.0
+        self._state = _State()
 
     @property
     def is_lagging(self) -> bool:
         """Whether the last lock was not confirmed, because the replica lags."""
-        doubt = self._doubt
+        doubt = self._state.doubt
         return bool(doubt and doubt.is_lagging and doubt.replica.finding == "connected")
 
     def run(self, call: ScriptCall, is_moving: bool = False) -> tuple[Any, bool]:
         """Call a script. If it may grant a lock, have that confirmed, or look for a replica."""
         if not call.is_confirmed:
             return super().run(call, is_moving)
-        if self._doubt and self._doubt.objection():
-            self._check_still_waiting(call)
-        if self.is_confirming:
+        state = self._state
+        if state.objection() and time.monotonic() >= state.looks_at:
+            state = self._look(call, self._answer(*_INFO))  # before the script grants in vain
+        if objection := state.objection():
+            raise NotConnectedError from objection
+        if state.is_confirming:
             outcome, answer = self._run_followed_by(call, waiting_for(1))
             server = self._server
-            doubt = self._after_wait(call, answer)
-        elif time.monotonic() >= self._looks_at:
+            state = self._after_wait(call, answer)
+        elif time.monotonic() >= state.looks_at:
             outcome, info = self._run_followed_by(call, _INFO)
             server = self._server
-            doubt = self._look(call, info)
+            state = self._look(call, info)
         else:
             return super().run(call)
         if self._server != server:  # the address has moved since, so the grant was the old one's
             return self.run(call)
-        if objection := doubt and doubt.objection():
+        if objection := state.objection():
             raise objection
         return outcome
 
     def close(self) -> None:
         """Close the connections, and look again, because the address may lead elsewhere now."""
-        self._looks_at = 0.0
+        self._state = self._state._replace(looks_at=0.0)
         super().close()
 
-    def _check_still_waiting(self, call: ScriptCall) -> None:
-        """Raise if new locks still wait. The script is not sent, because it would grant in vain."""
-        doubt = self._doubt
-        if time.monotonic() >= self._looks_at:
-            doubt = self._look(call, self._answer(*_INFO))
-        if objection := doubt and doubt.objection():
-            raise NotConnectedError from objection
-
-    def _after_wait(self, call: ScriptCall, answer: Any) -> _Doubt | None:
+    def _after_wait(self, call: ScriptCall, answer: Any) -> _State:
         """Decide how to go on, given the answer to the WAIT that has followed a lock."""
         if not _is_confirmation(answer):
-            self._settle(None, 0.0)  # so that no other thread skips both WAIT and INFO
             return self._look(call, self._answer(*_INFO), misses=int(answer == 0))
-        if time.monotonic() >= self._looks_at:
-            self._note_confirmation(call)
-        return None
+        state = self._state
+        if state.is_confirming and time.monotonic() < state.looks_at:
+            return state
+        return self._note_confirmation(call)
 
-    def _look(self, call: ScriptCall, info: Any, misses: int = 0) -> _Doubt | None:
+    def _look(self, call: ScriptCall, info: Any, misses: int = 0) -> _State:
         """Decide how to go on, given the answer to INFO, and how many WAITs have just failed."""
         if not isinstance(info, str):  # a Redis user that may lock need not be allowed to send it
             return self._settle(None, math.inf)
@@ -153,12 +150,12 @@ class OneAddress(Connections):
         # promoted between two looks, and this server would go on granting.
         next_look = 0.0 if "\nslave0:" in info else LOOK_EVERY
         replica = self._replica_in(info)
-        doubt = self._doubt
+        doubt = self._state.doubt
         if replica is None:
             return self._settle(None, next_look)
         if misses:
             doubt, is_new = self._report(call, replica)
-            # A second WAIT gives the offset time to move, so that a short lag delays nobody else.
+            # A second WAIT gives the offset time to move, so that a short lag is no outage.
             if misses > 1 or not is_new:
                 return self._settle(doubt, next_look)
         elif doubt and doubt.still_describes(replica):
@@ -166,20 +163,18 @@ class OneAddress(Connections):
         answer = self._try_replica(call, replica)
         if isinstance(answer, Exception):  # the server does not allow WAIT
             return self._settle(None, TRY_AGAIN_AFTER)
-        if not _is_confirmation(answer):
-            return self._look(call, self._answer(*_INFO), misses + 1)
-        self._note_confirmation(call)
-        return None
+        if _is_confirmation(answer):
+            return self._note_confirmation(call)
+        return self._look(call, self._answer(*_INFO), misses + 1)
 
-    def _settle(self, doubt: _Doubt | None, next_look: float) -> _Doubt | None:
-        """Go on without confirmations, and look again after so many seconds."""
-        if doubt and doubt.objection():
+    def _settle(self, doubt: _Doubt | None, next_look: float) -> _State:
+        """Stop asking for confirmations, and look again after so many seconds."""
+        state = _State(False, doubt, time.monotonic() + next_look)
+        if state.objection():
             self.close()  # so that the next look follows the address
-            next_look = LOOK_EVERY
-        self._doubt = doubt
-        self._looks_at = time.monotonic() + next_look
-        self.is_confirming = False
-        return doubt
+            state = state._replace(looks_at=time.monotonic() + LOOK_EVERY)
+        self._state = state
+        return state
 
     def _replica_in(self, info: str) -> _Replica | None:
         """The replica that could take over. One that is still receiving its copy cannot."""
@@ -208,13 +203,13 @@ class OneAddress(Connections):
             raise written
         return answer
 
-    def _note_confirmation(self, call: ScriptCall) -> None:
+    def _note_confirmation(self, call: ScriptCall) -> _State:
         """From now on, have each lock confirmed. Note in Redis that this primary has a replica."""
-        self._looks_at = time.monotonic() + NOTE_EVERY
-        self._doubt = None
-        self.is_confirming = True
+        state = _State(is_confirming=True, looks_at=time.monotonic() + NOTE_EVERY)
+        self._state = state
         replication_id = as_fields(str(self._answer(*_INFO))).get("master_replid", "")
         self._run_script(call, _Replica(replication_id, "confirming", self._syncs()))
+        return state
 
     def _report(self, call: ScriptCall, replica: _Replica) -> tuple[_Doubt, bool]:
         """Report a missed confirmation. Returns what follows, and whether the silence is new."""

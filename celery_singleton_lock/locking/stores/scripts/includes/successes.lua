@@ -4,8 +4,8 @@
 -- due, and earlier, a JSON list of the runs before it. Most calls succeed only once, and without
 -- such a long field Redis stores a hash in a fraction of the memory.
 --
--- With an idempotency key, the field started names a run as JSON, from its grant to its release, and
--- may be the only field. If that release is lost, it tells a repeat whose result to look for.
+-- With an idempotency key, the field started lists runs as JSON, from their grant to their release,
+-- and may be the only field. If a release is lost, it tells a repeat whose result to look for.
 --
 -- USES  ttl arguments
 -- CONST MOST_SUCCESSES
@@ -39,6 +39,9 @@ local function add(key, new, lives_ms)
     "task_id", new.task_id, "worker", new.worker, "pid", new.pid, "since_us", new.since_us,
     "fencing_token", new.fencing_token, "due_us", new.due_us)
   note_arguments(key, new.task_id, new.arguments)
+  if redis.call("HGET", key, "started") then  -- their results no longer matter
+    redis.call("HSET", key, "started", "")
+  end
   if runs[1] then
     runs[MOST_SUCCESSES] = nil
     redis.call("HSET", key, "earlier", cjson.encode(runs))
@@ -61,24 +64,37 @@ local function covering(key, call_due_us, length_us, covers_older)
   end
 end
 
--- Note that a run has started. If an earlier one has not been released, return that one as JSON
--- instead. It stays, because the new run may fail before it has looked for the result.
-local function note_start(key, new, lives_ms)
+local function read_started(key)
   local packed = redis.call("HGET", key, "started") or ""
-  if packed ~= "" and cjson.decode(packed).fencing_token ~= new.fencing_token then
-    return packed
+  return packed, packed ~= "" and cjson.decode(packed) or {}
+end
+
+-- Add a run to those that have started. Returns the earlier ones as JSON, or nil if there are none.
+local function note_start(key, new, lives_ms)
+  local packed, runs = read_started(key)
+  for _, run in ipairs(runs) do
+    if run.task_id == new.task_id then
+      return packed
+    end
   end
-  redis.call("HSET", key, "started", cjson.encode(new))
+  table.insert(runs, 1, new)
+  runs[MOST_SUCCESSES + 1] = nil
+  redis.call("HSET", key, "started", cjson.encode(runs))
   set_ttl(key, lives_ms)
+  return packed ~= "" and packed or nil
 end
 
 local function note_release(key, task_id)
-  local packed, has_success = unpack(redis.call("HMGET", key, "started", "task_id"))
-  if (packed or "") == "" or cjson.decode(packed).task_id ~= task_id then
-    return
-  elseif has_success then
-    redis.call("HSET", key, "started", "")
-  else
-    redis.call("DEL", key)
+  local _, runs = read_started(key)
+  for i, run in ipairs(runs) do
+    if run.task_id == task_id then
+      table.remove(runs, i)
+      if runs[1] or redis.call("HGET", key, "task_id") then
+        redis.call("HSET", key, "started", runs[1] and cjson.encode(runs) or "")
+      else
+        redis.call("DEL", key)
+      end
+      return
+    end
   end
 end
