@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
@@ -148,6 +149,33 @@ def test_a_later_lost_release_is_covered_too(office, let_time_pass):
     office.run_all()
 
     assert (repeat.get(timeout=1), office.ran) == ("seat 7", ["Bob's"] * 2)
+
+
+def test_so_is_one_of_a_call_after_the_window(office, let_time_pass):
+    place(office, with_lost_release)
+    let_time_pass(EXPIRED)
+    later = {"countdown": office.buy.lock_duplicate_window + 60}
+    office.script = [with_lost_release]
+    office.buy.apply_async(ORDER, **later)
+    office.run_in_other_slot()
+    let_time_pass(EXPIRED)
+
+    office.buy.apply_async(ORDER, **later)
+    office.run_all()
+
+    assert office.ran == ["Bob's"] * 2
+
+
+def test_a_repeat_waits_if_the_result_backend_is_down(office, let_time_pass):
+    place(office, with_lost_release)
+    let_time_pass(EXPIRED)
+    repeat = office.buy.delay(*ORDER)
+
+    with patch.object(office.buy.backend, "get_task_meta", side_effect=ConnectionError):
+        office.run()
+    office.run_all()
+
+    assert (repeat.get(timeout=1), office.ran) == ("seat 7", ["Bob's"])
 
 
 def test_an_order_that_has_failed_leaves_nothing_in_the_store(office):

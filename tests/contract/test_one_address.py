@@ -28,7 +28,7 @@ SLOWER = 100
 LONG = 600.0
 BUCKET = "singleton:{0}:fencing"
 TIMES = (
-    *("ADDRESS_MOVES_WITHIN", "FAILS_OVER_WITHIN", "MOVES_WITHIN"),
+    *("ADDRESS_MOVES_WITHIN", "FAILS_OVER_WITHIN", "MOVES_WITHIN", "SILENT_AFTER"),
     *("TRY_AGAIN_AFTER", "LOOK_EVERY", "NOTE_EVERY"),
 )
 _numbers = count()
@@ -241,13 +241,16 @@ def test_a_grant_of_the_old_primary_does_not_count_if_the_address_moves_meanwhil
 ):
     managed.promote()
     impatient()
-    look = one_address.OneAddress._after_wait
+    send = connections.Connections._run_followed_by
 
-    def move_and_look(*args):
+    def send_and_move(*args, **kwargs):
+        answers = send(*args, **kwargs)
+        monkeypatch.setattr(connections.Connections, "_run_followed_by", send)
         managed.move_address()
-        return look(*args)
+        store.holder(BUCKET)  # another thread finds the new primary first
+        return answers
 
-    monkeypatch.setattr(one_address.OneAddress, "_after_wait", move_and_look)
+    monkeypatch.setattr(connections.Connections, "_run_followed_by", send_and_move)
 
     key = new_lock(store)
 
@@ -405,6 +408,38 @@ def test_an_earlier_lag_is_no_excuse_for_silence(
     cut_off_and_promote(managed)
 
     assert has_to_wait(store)
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_nor_is_a_lag_that_is_still_fresh_once_the_replica_reports_nothing(
+    managed, store, monkeypatch, lagging, has_moved
+):
+    monkeypatch.setattr(one_address, "SILENT_AFTER", 3)
+    if has_moved:
+        managed.recover()
+
+    cut_off_and_promote(managed)
+    wait_until(lambda: managed.primary.client().info()["slave0"]["lag"] >= 3, "it is silent")
+
+    assert has_to_wait(store)
+
+
+def test_a_second_replica_that_loads_does_not_hide_the_promotion_of_the_first(
+    managed, new_store, impatient, let_pass
+):
+    managed.primary.client().mset({f"data:{number}": 1 for number in range(3000)})
+    with RedisServer("--key-load-delay", "100000") as second:
+        second.client().replicaof("127.0.0.1", managed.primary.port)
+        wait_until(lambda: "slave1" in managed.primary.client().info(), "it is listed")
+        store = new_store()
+        new_lock(store)
+
+        managed.promote()
+        impatient()
+
+        assert has_to_wait(store)
+        let_pass(6)
+        assert not has_to_wait(store)
 
 
 def test_a_replica_that_loads_its_copy_is_not_waited_for(

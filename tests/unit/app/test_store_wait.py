@@ -12,7 +12,7 @@ from celery import Celery
 from celery_singleton_lock import SingletonTask, StoreError, lock
 from celery_singleton_lock.app import manual_wait, store_wait
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body import store_access
+from celery_singleton_lock.body import run, store_access
 from support.fake_clock import FakeClock
 
 
@@ -27,7 +27,7 @@ class SleepingClock(FakeClock):
 @pytest.fixture
 def clock(monkeypatch):
     clock = SleepingClock(0.0)
-    for module in manual_wait, store_wait, store_access:
+    for module in manual_wait, store_wait, store_access, run:
         monkeypatch.setattr(module, "time", clock)
     return clock
 

@@ -37,6 +37,8 @@ REPLICA = load_script("replica")
 FAILS_OVER_WITHIN = 30.0
 #: Seconds in which a replica that only lags reports a higher offset. It reports once a second.
 MOVES_WITHIN = 2.0
+#: Whole seconds without any report after which it is silent, although it has lagged before.
+SILENT_AFTER = 3
 #: Seconds for which a replica that lags is not asked to confirm, because that blocks the caller.
 TRY_AGAIN_AFTER = 10.0
 #: Seconds between two looks at INFO while there is no replica, or while locks wait.
@@ -52,7 +54,8 @@ class _Replica(NamedTuple):
 
     replication_id: str
     finding: str
-    progress: int
+    progress: int = 0
+    is_silent: bool = False
 
 
 class _Doubt(NamedTuple):
@@ -65,7 +68,7 @@ class _Doubt(NamedTuple):
     def still_describes(self, replica: _Replica) -> bool:
         """Whether INFO shows nothing that would make it worth another WAIT."""
         if not self.is_lagging:
-            return replica == self.replica
+            return replica == self.replica._replace(is_silent=replica.is_silent)
         is_same = replica == self.replica._replace(progress=replica.progress)
         return is_same and time.monotonic() < self.until
 
@@ -112,17 +115,16 @@ class OneAddress(Connections):
             state = self._look(call, self._answer(*_INFO))  # before the script grants in vain
         if objection := state.objection():
             raise NotConnectedError from objection
+        server = self._server
         if state.is_confirming:
             outcome, answer = self._run_followed_by(call, waiting_for(1))
-            server = self._server
             state = self._after_wait(call, answer)
         elif time.monotonic() >= state.looks_at:
             outcome, info = self._run_followed_by(call, _INFO)
-            server = self._server
             state = self._look(call, info)
         else:
             return super().run(call)
-        if self._server != server:  # the address has moved since, so the grant was the old one's
+        if server and self._server != server:  # the address has moved, so ask the new primary
             return self.run(call)
         if objection := state.objection():
             raise objection
@@ -177,15 +179,18 @@ class OneAddress(Connections):
         return state
 
     def _replica_in(self, info: str) -> _Replica | None:
-        """The replica that could take over. One that is still receiving its copy cannot."""
+        """The replica that is furthest ahead; ``None`` if the server has not had any lately."""
         about = as_fields(info)
         replication_id = about.get("master_replid", "")
         listed = [value for name, value in about.items() if re.fullmatch(r"slave\d+", name)]
-        if offsets := [_number("offset", each) for each in listed if "state=online" in each]:
-            return _Replica(replication_id, "connected", max(offsets))
-        if listed or about.get("repl_backlog_active") != "1":
-            return None
-        return _Replica(replication_id, "gone", self._syncs())
+        if online := [each for each in listed if "state=online" in each]:
+            offset, quiet_for = max((_number("offset", one), _number("lag", one)) for one in online)
+            return _Replica(replication_id, "connected", offset, quiet_for >= SILENT_AFTER)
+        if listed:
+            return _Replica(replication_id, "loading")
+        if about.get("repl_backlog_active") == "1":
+            return _Replica(replication_id, "gone", self._syncs())
+        return None
 
     def _syncs(self) -> int:
         """How often a replica has connected to this server; 0 if that is unknown.
@@ -213,24 +218,28 @@ class OneAddress(Connections):
 
     def _report(self, call: ScriptCall, replica: _Replica) -> tuple[_Doubt, bool]:
         """Report a missed confirmation. Returns what follows, and whether the silence is new."""
-        # Only WAIT tells one that is loading from a new one that has had nothing to report yet.
-        is_loading = replica.finding == "connected" and replica.progress == 0
-        answer = None if is_loading else self._run_script(call, replica)
+        reported = replica
+        # It is listed as online while it still loads, but so is a new one with nothing to report.
+        # That is why this is decided only after a WAIT.
+        if replica.finding != "gone" and replica.progress == 0:
+            reported = _Replica(replica.replication_id, "loading", self._syncs())
+        answer = self._run_script(call, reported)
         if answer is None:
             return _Doubt(replica), False
         state, age_ms = answer
         began_at = time.monotonic() - age_ms / 1000
         if state == "lagging":
             return _Doubt(replica, True, began_at + TRY_AGAIN_AFTER), False
-        if replica.finding == "gone":
+        if reported.finding != "connected":
             return _Doubt(replica, False, began_at + ADDRESS_MOVES_WITHIN), False
         return _Doubt(replica, False, began_at + FAILS_OVER_WITHIN), age_ms / 1000 < LOOK_EVERY
 
     def _run_script(self, call: ScriptCall, replica: _Replica) -> Any:
-        replication_id, finding, progress = replica
+        replication_id, finding, progress, is_silent = replica
         run_id, _, _ = self._server.partition("@")
         times_ms = round(MOVES_WITHIN * 1000), round(TRY_AGAIN_AFTER * 1000)
-        values = _first_bucket(call), replication_id, run_id, finding, progress, *times_ms
+        found = finding, progress, int(is_silent)
+        values = _first_bucket(call), replication_id, run_id, *found, *times_ms
         answer, _ = super().run(ScriptCall(REPLICA, 1, values))
         return answer
 

@@ -13,15 +13,16 @@
 -- KEYS  bucket           the first bucket
 -- ARGV  replication_id   identifies the primary. A restart and a failover change it
 -- ARGV  run_id           identifies its server. Only a restart changes it
--- ARGV  finding          "confirming"; or "connected" or "gone", if the replica has not confirmed
+-- ARGV  finding          "confirming"; or if it has not confirmed, "connected", "loading" or "gone"
 -- ARGV  progress         if it is "connected", its offset; else how often replicas have connected
+-- ARGV  is_silent        1 if it has sent nothing for some seconds, so that it does not only lag
 -- ARGV  moves_within_ms  progress this soon after the last report shows that the replica only lags
 -- ARGV  lags_for_ms      for how long that then holds
 -- Returns  the state, and for how many ms it has lasted; nil if no replica can be taking over
 --
 -- USES  clock
 
-local doubt, syncs = replication_id .. " " .. finding, "syncs:" .. run_id
+local syncs = "syncs:" .. run_id
 if finding == "confirming" then
   redis.call("HSET", bucket, "replicated", replication_id, syncs, progress, "doubt", "")
   return nil
@@ -30,7 +31,17 @@ local replicated, last_syncs, last_doubt, last_progress, since_us, state = unpac
   redis.call("HMGET", bucket, "replicated", syncs, "doubt", "doubt_progress", "doubt_us",
     "doubt_state"))
 
--- 1. A primary that has only just been promoted has no replica either, and must not wait. The count
+-- 1. A replica that loads cannot take over. But if it was there already when another one confirmed,
+-- that other one is gone.
+if finding == "loading" then
+  if replicated ~= replication_id or progress ~= last_syncs or progress == "0" then
+    return nil
+  end
+  finding = "gone"
+end
+local doubt = replication_id .. " " .. finding
+
+-- 2. A primary that has only just been promoted has no replica either, and must not wait. The count
 -- shows a replica that came and went while nobody asked for a lock.
 if finding == "gone" then
   redis.call("HSET", bucket, syncs, progress)
@@ -40,7 +51,7 @@ if finding == "gone" then
   end
 end
 
--- 2. Compare the progress with the last report.
+-- 3. Compare the progress with the last report.
 local now_us = now_in_us()
 local age_ms = (now_us - (since_us or now_us)) / 1000
 local lagged_for_ms = state == "lagging" and tonumber(lags_for_ms) or 0
@@ -50,8 +61,8 @@ elseif progress ~= last_progress then
   -- After an old report, the replica may have recovered and then been cut off. But a second move
   -- counts however late it is seen, or a process that asks only now and then would wait for ever.
   local is_moving = age_ms < lagged_for_ms + moves_within_ms or state == "moved"
-  state = is_moving and "lagging" or "moved"
-elseif state == "lagging" and age_ms >= lagged_for_ms then
+  state = is_moving and is_silent == "0" and "lagging" or "moved"
+elseif state == "lagging" and (age_ms >= lagged_for_ms or is_silent == "1") then
   state = "new"
 else
   return {state, age_ms}

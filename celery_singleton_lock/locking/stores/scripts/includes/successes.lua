@@ -26,8 +26,32 @@ local function read_all(key)
   return runs
 end
 
+local function read_started(key)
+  local packed = redis.call("HGET", key, "started") or ""
+  return packed, packed ~= "" and cjson.decode(packed) or {}
+end
+
+-- Take a task id off the list of started runs, and all runs that started before a time in µs.
+local function forget_started(key, task_id, before_us)
+  local _, runs = read_started(key)
+  local others = {}
+  for _, run in ipairs(runs) do
+    if run.task_id ~= task_id and tonumber(run.since_us) >= tonumber(before_us) then
+      others[#others + 1] = run
+    end
+  end
+  if #others == #runs then
+    return
+  elseif others[1] or redis.call("HGET", key, "task_id") then
+    redis.call("HSET", key, "started", others[1] and cjson.encode(others) or "")
+  else
+    redis.call("DEL", key)
+  end
+end
+
 -- Add a run, unless the record has it. Its fencing token is "0" if only its result is known.
 local function add(key, new, lives_ms)
+  forget_started(key, new.task_id, new.since_us)
   local runs = read_all(key)
   for _, run in ipairs(runs) do
     local may_be_same_run = new.fencing_token == "0" or run.since_us == new.since_us
@@ -39,9 +63,6 @@ local function add(key, new, lives_ms)
     "task_id", new.task_id, "worker", new.worker, "pid", new.pid, "since_us", new.since_us,
     "fencing_token", new.fencing_token, "due_us", new.due_us)
   note_arguments(key, new.task_id, new.arguments)
-  if redis.call("HGET", key, "started") then  -- their results no longer matter
-    redis.call("HSET", key, "started", "")
-  end
   if runs[1] then
     runs[MOST_SUCCESSES] = nil
     redis.call("HSET", key, "earlier", cjson.encode(runs))
@@ -64,11 +85,6 @@ local function covering(key, call_due_us, length_us, covers_older)
   end
 end
 
-local function read_started(key)
-  local packed = redis.call("HGET", key, "started") or ""
-  return packed, packed ~= "" and cjson.decode(packed) or {}
-end
-
 -- Add a run to those that have started. Returns the earlier ones as JSON, or nil if there are none.
 local function note_start(key, new, lives_ms)
   local packed, runs = read_started(key)
@@ -85,16 +101,5 @@ local function note_start(key, new, lives_ms)
 end
 
 local function note_release(key, task_id)
-  local _, runs = read_started(key)
-  for i, run in ipairs(runs) do
-    if run.task_id == task_id then
-      table.remove(runs, i)
-      if runs[1] or redis.call("HGET", key, "task_id") then
-        redis.call("HSET", key, "started", runs[1] and cjson.encode(runs) or "")
-      else
-        redis.call("DEL", key)
-      end
-      return
-    end
-  end
+  forget_started(key, task_id, 0)
 end
