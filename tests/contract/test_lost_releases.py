@@ -130,15 +130,6 @@ def test_a_call_after_the_window_runs(office, let_time_pass):
     assert office.ran == ["Bob's"] * 2
 
 
-def test_an_order_that_has_only_started_is_not_shown_as_a_success(office, let_time_pass):
-    place(office, killed_in_its_body)
-    let_time_pass(EXPIRED)
-
-    (record,) = office.store.call_keys("singleton:")
-
-    assert (office.store.holder(record), office.store.seats([record])) == (None, [[]])
-
-
 def test_a_later_lost_release_is_covered_too(office, let_time_pass):
     place(office, killed_in_its_body)
     let_time_pass(EXPIRED)
@@ -178,7 +169,11 @@ def test_a_repeat_waits_if_the_result_backend_is_down(office, let_time_pass):
     assert (repeat.get(timeout=1), office.ran) == ("seat 7", ["Bob's"])
 
 
-def test_an_order_that_has_failed_leaves_nothing_in_the_store(office):
-    place(office, fails)
+@pytest.mark.parametrize("store_setup", ["redis"], indirect=True)
+@pytest.mark.parametrize(("body", "left"), [(fails, 0), (str, 0), (killed_in_its_body, 1)])
+def test_only_a_lost_release_leaves_a_start_behind(office, redis_server, let_time_pass, body, left):
+    place(office, body)
+    let_time_pass(EXPIRED)
 
-    assert list(office.store.call_keys("singleton:")) == []
+    assert len(redis_server.client().keys("*:started")) == left
+    assert list(office.store.statuses("singleton:")) == []

@@ -280,16 +280,11 @@ def a_script_has_met(lose):
     return happen
 
 
-def a_flush(managed, new_store, impatient):
-    managed.primary.client().flushall()
-
-
 EARLIER = [
     a_failover,
     two_failovers,
     a_script_has_met(ManagedRedis.hang),
     a_script_has_met(ManagedRedis.leave),
-    a_flush,
 ]
 
 
@@ -311,6 +306,27 @@ def test_a_failover_gets_its_whole_wait_whatever_has_happened_before(
     assert has_to_wait(store)
     let_pass(LOSSES[lose] - 1)
     assert all(map(has_to_wait, (store, new_store())))
+
+
+def test_a_minute_after_a_flush_it_does_too(managed, store, impatient, let_pass):
+    managed.primary.client().flushall()
+    let_pass(60)
+    new_lock(store)
+
+    managed.promote()
+    impatient()
+
+    assert has_to_wait(store)
+
+
+def test_a_flush_does_not_bring_back_the_wait_for_a_replica_that_has_left(
+    managed, store, new_store
+):
+    managed.leave()
+
+    managed.primary.client().flushall()
+
+    assert not has_to_wait(new_store())
 
 
 def test_the_second_failover_is_protected_where_info_does_not_count_replicas(

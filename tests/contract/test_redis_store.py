@@ -309,7 +309,7 @@ ASKED = {
     redis_store.features.STEP: lambda store: store.report_steps(
         [Report(FLOW, "leave", published=[("b", 0.0)], mark=MARK)]
     ),
-    redis_store.features.ADMIT: lambda store: store.admit(KEY, "a/1/1000", 7),
+    redis_store.features.ADMIT: lambda store: store.take_start_back(KEY, "a/1/1000", 7),
     redis_store.features.STOP_STEPS: lambda store: store.stop_steps(KEY, "shop.buy", 8, 60.0),
     redis_store.features.SHOW_STEPS: lambda store: store.workflows([KEY]),
 }

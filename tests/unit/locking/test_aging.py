@@ -83,7 +83,7 @@ STAYS = {
     r"running line:L:flow:.* expiry|.*:flow:.*:running .*": "its step would have renewed it",
     r".*:flow:.*:seen message of .*": "a running step may have yet to report that one",
     r".* (fencing_token|epoch|restored|ttl)|.*:flow:last value": "a fencing token is no time",
-    r".* (was_kept|started fencing_token)": "nor is it in these fields",
+    r".* was_kept": "it begins with a fencing token",
     r".* next since_us": "it is compared with numbers in line",
 }
 

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from ...keys import fencing_and_line_keys, probe_key
 from ..constants import ADDRESS_MOVES_WITHIN
 from ..scripts import load_script
+from .commands import Value
 from .connections import (
     Connections,
     NotConfirmedError,
@@ -165,7 +166,7 @@ class OneAddress(Connections):
         answer = self._try_replica(call, replica)
         if isinstance(answer, Exception):  # the server does not allow WAIT
             return self._settle(None, TRY_AGAIN_AFTER)
-        if _is_confirmation(answer):
+        if replica.finding == "connected" and _is_confirmation(answer):
             return self._note_confirmation(call)
         return self._look(call, self._answer(*_INFO), misses + 1)
 
@@ -201,9 +202,10 @@ class OneAddress(Connections):
 
     def _try_replica(self, call: ScriptCall, replica: _Replica) -> Any:
         """The answer to WAIT, after a write. That confirms all earlier writes too."""
+        if replica.finding != "connected":
+            return self._answer(*waiting_for(0))  # only to find out whether it is allowed
         write = ("HSET", _first_bucket(call), "asked", 1)
-        wait = waiting_for(int(replica.finding == "connected"))
-        (written, answer), _ = self._ask((write, wait))
+        (written, answer), _ = self._ask((write, waiting_for(1)))
         if isinstance(written, Exception):
             raise written
         return answer
@@ -243,7 +245,7 @@ class OneAddress(Connections):
         answer, _ = super().run(ScriptCall(REPLICA, 1, values))
         return answer
 
-    def _answer(self, *command: str) -> Any:
+    def _answer(self, *command: Value | bytes) -> Any:
         """The answer to a plain command, or the server's error in its place."""
         (answer,), _ = self._ask((command,))
         return answer

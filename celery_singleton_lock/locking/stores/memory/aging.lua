@@ -70,7 +70,6 @@ local function age_entry(key)
   entry.since_us = earlier(entry.since_us)
   entry.due_us = entry.due_us and earlier(entry.due_us)
   entry.earlier = entry.earlier and earlier_in_json(entry.earlier)
-  entry.started = entry.started and earlier_in_json(entry.started)
   if not is_running[string.match(entry.owner_token, "^(.-)%+?$")] then
     age(key)
   end
@@ -81,6 +80,7 @@ local RULES = {
   {"^line:paused$", age, json_string},
   {"^line:limit$", age, json_string},
   {"^line:rate$", age, json_string},
+  {"^line:started$", age, json_string},
   {"^line:starts$", age, scores_in(1)},
   {"^line:starts:heirs$", age, scores_in(1000)},
   {"^line:starts:%a+$", age},
@@ -91,7 +91,6 @@ local RULES = {
   {"^line:flow:.*:%a+$", age_if_idle},
   {"^line", stay},
   {"^newest:", age, json_fields},
-  {"^succeeded:", age, json_fields},  -- it has no success yet, but only a start
   {"^burst:", stay},
   {"^called:", stay},
   {"^waiting:", stay},

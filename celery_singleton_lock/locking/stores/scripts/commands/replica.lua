@@ -5,6 +5,7 @@
 --
 --   replicated      the replication id of the last primary whose replica has confirmed a write
 --   syncs:<run id>  how often replicas had connected to that server when a process last counted
+--   asked           only written so that WAIT has something to confirm
 --   doubt           the replication id and the finding, if no confirmation has come since
 --   doubt_progress, doubt_us, doubt_state
 --                   the progress that was reported last, when it was first reported, and what
@@ -44,9 +45,12 @@ local doubt = replication_id .. " " .. finding
 -- 2. A primary that has only just been promoted has no replica either, and must not wait. The count
 -- shows a replica that came and went while nobody asked for a lock.
 if finding == "gone" then
+  if not replicated then  -- or a server that once had a replica would wait again after each flush
+    return nil
+  end
   redis.call("HSET", bucket, syncs, progress)
-  local has_had_replica = replicated == replication_id or progress ~= (last_syncs or "0")
-  if not (has_had_replica or doubt == last_doubt) then
+  local has_come_and_gone = progress ~= (last_syncs or "0")
+  if not (replicated == replication_id or has_come_and_gone or doubt == last_doubt) then
     return nil
   end
 end
