@@ -413,7 +413,7 @@ def test_the_very_next_lock_waits_if_a_replica_that_has_lagged_is_promoted(manag
     assert has_to_wait(store)
 
 
-@pytest.mark.parametrize(("has_recovered", "seconds"), [(False, 10), (True, 12)])
+@pytest.mark.parametrize(("has_recovered", "seconds"), [(False, 10), (True, 13)])
 def test_an_earlier_lag_is_no_excuse_for_silence(
     managed, store, let_pass, lagging, has_recovered, seconds
 ):

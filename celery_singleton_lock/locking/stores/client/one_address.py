@@ -36,8 +36,9 @@ REPLICA = load_script("replica")
 #: Seconds for which no lock is granted after the replica has gone silent, as when this server is
 #: cut off from it. A provider needs time to notice that.
 FAILS_OVER_WITHIN = 30.0
-#: Seconds in which a replica that only lags reports a higher offset. It reports once a second.
-MOVES_WITHIN = 2.0
+#: Seconds in which a replica that only lags is seen at a higher offset. It reports once a second,
+#: and the next look comes after a pause and two WAITs.
+MOVES_WITHIN = 3.0
 #: Whole seconds without any report after which it is silent, although it has lagged before.
 SILENT_AFTER = 3
 #: Seconds for which a replica that lags is not asked to confirm, because that blocks the caller.
