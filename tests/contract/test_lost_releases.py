@@ -24,6 +24,8 @@ REPEATS = {
     "same id": lambda buy, first: buy.apply_async(ORDER, task_id=first.id),
     "group": lambda buy, first: group([buy.si(*ORDER)]).delay()[0],
 }
+#: On the other stores, that much time would really have to pass.
+WITH_STOPPED_CLOCK = pytest.mark.parametrize("store_setup", ["memory", "redis"], indirect=True)
 
 
 @pytest.fixture
@@ -61,6 +63,7 @@ def fails_with_lost_release(task):
     fails(task)
 
 
+@WITH_STOPPED_CLOCK
 @pytest.mark.parametrize("after", [SILENT, EXPIRED, 3600.0])
 @pytest.mark.parametrize("how", REPEATS)
 def test_a_repeat_gets_the_stored_result(office, let_time_pass, how, after):
@@ -76,6 +79,17 @@ def test_a_repeat_gets_the_stored_result(office, let_time_pass, how, after):
     assert (repeat.get(timeout=1), office.ran) == ("seat 7", ["Bob's"])
 
 
+def test_it_does_so_on_each_store_if_an_operator_has_freed_the_lock(office):
+    place(office, with_lost_release)
+    key = office.buy.lock(*ORDER).key
+    assert office.store.force_release(key, office.store.holder(key))
+
+    repeat = office.buy.delay(*ORDER)
+    office.run_all()
+
+    assert (repeat.get(timeout=1), office.ran) == ("seat 7", ["Bob's"])
+
+
 @pytest.mark.parametrize("store_setup", ["redis"], indirect=True)  # its clock is the real one
 @pytest.mark.parametrize("options", [KEYED, {"lock_duplicate_window": 1000}])
 def test_delay_answers_at_once_while_the_holder_is_silent(box_office, let_time_pass, options):
@@ -86,6 +100,7 @@ def test_delay_answers_at_once_while_the_holder_is_silent(box_office, let_time_p
     assert (office.buy.delay(*ORDER).id, office.queued()) == (first.id, 0)
 
 
+@WITH_STOPPED_CLOCK
 def test_from_then_on_the_success_is_recorded(office, let_time_pass):
     first = place(office, with_lost_release)
     let_time_pass(EXPIRED)
@@ -95,6 +110,7 @@ def test_from_then_on_the_success_is_recorded(office, let_time_pass):
     assert (office.buy.delay(*ORDER).id, office.queued()) == (first.id, 0)
 
 
+@WITH_STOPPED_CLOCK
 @pytest.mark.parametrize("after", [SILENT, EXPIRED])
 def test_the_same_key_with_other_arguments_is_not_done_either(box_office, let_time_pass, after):
     office = box_office(lock_idempotency_key="event")
@@ -108,6 +124,7 @@ def test_the_same_key_with_other_arguments_is_not_done_either(box_office, let_ti
     assert (type(other.result), office.ran) == (DuplicateTaskError, ["Bob's"])
 
 
+@WITH_STOPPED_CLOCK
 @pytest.mark.parametrize("body", [killed_in_its_body, fails_with_lost_release])
 def test_without_a_stored_success_the_repeat_runs(office, let_time_pass, body):
     place(office, body)
@@ -120,6 +137,7 @@ def test_without_a_stored_success_the_repeat_runs(office, let_time_pass, body):
     assert (repeat.get(timeout=1), office.ran) == ("Bob's", ["Bob's"] * 2)
 
 
+@WITH_STOPPED_CLOCK
 def test_a_call_after_the_window_runs(office, let_time_pass):
     place(office, with_lost_release)
     let_time_pass(EXPIRED)
@@ -130,6 +148,7 @@ def test_a_call_after_the_window_runs(office, let_time_pass):
     assert office.ran == ["Bob's"] * 2
 
 
+@WITH_STOPPED_CLOCK
 def test_a_later_lost_release_is_covered_too(office, let_time_pass):
     place(office, killed_in_its_body)
     let_time_pass(EXPIRED)
@@ -142,6 +161,7 @@ def test_a_later_lost_release_is_covered_too(office, let_time_pass):
     assert (repeat.get(timeout=1), office.ran) == ("seat 7", ["Bob's"] * 2)
 
 
+@WITH_STOPPED_CLOCK
 def test_so_is_one_of_a_call_after_the_window(office, let_time_pass):
     place(office, with_lost_release)
     let_time_pass(EXPIRED)
@@ -157,6 +177,7 @@ def test_so_is_one_of_a_call_after_the_window(office, let_time_pass):
     assert office.ran == ["Bob's"] * 2
 
 
+@WITH_STOPPED_CLOCK
 def test_a_repeat_waits_if_the_result_backend_is_down(office, let_time_pass):
     place(office, with_lost_release)
     let_time_pass(EXPIRED)
