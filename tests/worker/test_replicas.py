@@ -20,7 +20,7 @@ from support.tasks import replica_tasks
 from support.waiting import wait_until
 from support.worker.operator_commands import run_command
 
-#: Seconds beyond the manual's: two WAITs, the pause until the next try, and a busy machine.
+#: Seconds beyond the manual's: three WAITs, the pause until the next try, and a busy machine.
 SLACK = 3.0
 
 

@@ -39,6 +39,9 @@ FAILS_OVER_WITHIN = 30.0
 #: Seconds in which a replica that only lags is seen at a higher offset. It reports once a second,
 #: and the next look comes after a pause and two WAITs.
 MOVES_WITHIN = 3.0
+#: How many WAITs in a row a new silence gets. Between the first and the last, a replica that only
+#: lags has sent a report, so its lag is no outage.
+MOST_MISSES = 3
 #: Whole seconds without any report after which it is silent, although it has lagged before.
 SILENT_AFTER = 3
 #: Seconds for which a replica that lags is not asked to confirm, because that blocks the caller.
@@ -159,8 +162,7 @@ class OneAddress(Connections):
             return self._settle(None, next_look)
         if misses:
             doubt, is_new = self._report(call, replica)
-            # A second WAIT gives the offset time to move, so that a short lag is no outage.
-            if misses > 1 or not is_new:
+            if misses >= MOST_MISSES or not is_new:
                 return self._settle(doubt, next_look)
         elif doubt and doubt.still_describes(replica):
             return self._settle(doubt, next_look)
