@@ -18,7 +18,7 @@ from celery_singleton_lock.messages.headers import RESERVED
 from redis_server import RedisServer
 from support.apps import worker_app
 from support.apps.worker_app import add, hold, hold_with_short_ttl, open_gate, run, run_late
-from support.started.fault_proxy import SCRIPTS, FaultProxy
+from support.started.fault_proxy import FaultProxy
 from support.tasks.scope_tasks import hold_once
 from support.waiting import DEADLINE, wait_until
 from support.worker.tiers import SLOW
@@ -229,8 +229,7 @@ def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
             return log().count("ignored")
 
         wait_until(lambda: requeues() >= 12, "each was requeued about twice")
-        asked = sum(name in SCRIPTS for name in site.store.asked.copy())
-        ignored = requeues()
+        asked, ignored = len(site.store.asked), requeues()
         probes = PROCESSES * (time.monotonic() - began_at) / PROBE_INTERVAL  # each is sent twice
         assert history.runs(*labels) == []
     finally:

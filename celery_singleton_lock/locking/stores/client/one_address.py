@@ -136,8 +136,9 @@ class OneAddress(Connections):
         return outcome
 
     def close(self) -> None:
-        """Close the connections, and look again, because the address may lead elsewhere now."""
-        self._state = self._state._replace(looks_at=0.0)
+        """Close the connections. The address may lead to a primary whose replica is not noted."""
+        if self._state.is_confirming:  # otherwise the next look is soon anyway
+            self._state = self._state._replace(looks_at=0.0)
         super().close()
 
     def _after_wait(self, call: ScriptCall, answer: Any) -> _State:
