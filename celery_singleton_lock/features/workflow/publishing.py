@@ -14,7 +14,7 @@ from ...errors import SingletonError
 from ...locking.keys import lock_name_of
 from ...locking.stores.workflows import Workflow, step_name
 from ...messages.delivery import new_message_id
-from ...messages.headers import AFTER, PINNED_KEY
+from ...messages.headers import AFTER, PINNED_KEY, count_retries
 from ...messages.timing import seconds_until
 from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
@@ -53,8 +53,9 @@ def _mark_as_step(
     app = members[0].app
     workflows = [member.workflow for member in members]
     task = app.tasks.get(sender)
+    retries = count_retries(call.get("retries"), headers)
     for flow in _with_same_lock(task, workflows, body, headers):
-        is_own_retry = call.get("retries") and task_id_str(call["id"]) == flow.task_id
+        is_own_retry = retries and task_id_str(call["id"]) == flow.task_id
         if is_own_retry or not task._singleton_checked.is_workflow:
             # For a worker that has not imported the workflow task, and so ignores our header.
             key = choose_keys(workflows, flow.key).taken

@@ -30,7 +30,7 @@ from ...locking.keys import is_queued_key, lock_of_call
 from ...locking.stores.base import Place
 from ...locking.stores.terms import HEAD_START, urgency_in
 from ...messages.delivery import Delivery, publish_time, read_message_id, read_urgency
-from ...messages.headers import Waiting, read_pinned_key, read_reserved_keys
+from ...messages.headers import Waiting, read_pinned_key, read_reserved_keys, read_retries
 from ...options.lock_options import LockOptions
 from ...text.loggers import get_logger
 from ..backlog.mover import Mover, Way
@@ -114,7 +114,7 @@ class Overflow:
         waiting = Waiting.from_headers(message.headers)
         is_new = not waiting.place
         is_redelivered = message.delivery_info.get("redelivered")
-        if message.headers.get("retries") and waiting.since is None:
+        if read_retries(message.headers) and waiting.since is None:
             return None, "queue"  # the lock may be kept for it
         if is_new and is_redelivered and not self._is_from_the_end(message, backlog):
             return None, "queue"  # Parking finds its place, ahead of the backlog
