@@ -186,16 +186,20 @@ def end_succeeded_copy(task: Any) -> NoReturn:
     raise OwnIgnore("another delivery of this message has already succeeded")
 
 
-def end_spare_copy(task: Any) -> NoReturn:
-    """End the current run, because its call was sent more than once, and this message is too late.
+class SpareCopy(OwnIgnore):
+    """Strictly private: notifies the worker's main process that another message does the work."""
+
+
+def end_spare_copy(task_name: str, task_id: str) -> NoReturn:
+    """End a run, because its call was sent more than once, and this message is too late.
 
     Raises:
-        Ignore: Always. The other message has the same task id, and stores the result.
+        SpareCopy: Always. The other message has the same task id, and stores the result.
     """
-    fields = {"task_name": task.name, "task_id": task.request.id}
+    fields = {"task_name": task_name, "task_id": task_id}
     line = "Task %s[%s] was sent more than once, and another of its messages has come first"
     logger.info(line, *fields.values(), extra=fields)
-    raise OwnIgnore("another message of this call has come first")
+    raise SpareCopy("another message of this call has come first")
 
 
 class Requeued(OwnIgnore):

@@ -127,6 +127,25 @@ def keep_if_sent_to_child(request: Any) -> None:
         pool_result(request).discard = lambda: None
 
 
+def serve_buckets_with(consumer: Any, serve: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Replace how a consumer starts the requests that wait for a ``rate_limit``, and return that.
+
+    A request itself learns that it has had a start only when the pool has a slot.
+    """
+    consumer._schedule_bucket_request = serve
+    return partial(type(consumer)._schedule_bucket_request, consumer)
+
+
+def start_from_bucket(consumer: Any, request: Any) -> None:
+    """Send a request to the pool that has got a start of its ``rate_limit``, as Celery does."""
+    consumer._limit_move_to_pool(request)
+
+
+def fill_bucket(bucket: Any) -> None:
+    """Have the token bucket of a ``rate_limit`` allow a start now. Nothing public adds a token."""
+    bucket._tokens = bucket.capacity
+
+
 def half_read_reports(hub: Any) -> list[Iterator[None]]:
     """The generators with which the prefork pool has begun to read what its children report.
 

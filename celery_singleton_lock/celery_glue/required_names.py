@@ -67,6 +67,7 @@ PROTOCOL_1 = "a task of protocol 1 may fail or be lost if it has to wait"
 NO_BACKLOGS = "long lines of waiting tasks cannot be moved to backlogs"
 UNBOUND = "if several threads make the first calls of a task at once, they may send duplicates"
 UNCHECKED = "manage.py check does not check lock options"
+SPARES = "calls that are sent again may slow a task with rate_limit down"
 BACKLOGS = [Row(CONSUMER, "controller"), Row("celery.worker.components:Pool", "max_concurrency")]
 
 #: The condition on which a process needs the names → their rows.
@@ -111,6 +112,7 @@ TABLE: dict[str, list[Row]] = {
     "locks": [
         Row(TASK, "before_start start_strategy Strategy"),
         Row(TASK, "after_return", LATE),
+        Row(TASK, "__trace__", "a call that is sent again may get task_prerun twice"),
         Row("celery.app.amqp:AMQP", "send_task_message"),
         Row("celery.app.base:Celery", "_finalize_mutex", UNBOUND),
         Row(REQUEST, "acknowledged time_start time_limits acknowledge reject"),
@@ -178,6 +180,11 @@ TABLE: dict[str, list[Row]] = {
         Row(WORKER, "semaphore", SLOW),
         Row("celery.concurrency.asynpool:AsynPool", "outbound_buffer", SLOW),
         Row("kombu.asynchronous.semaphore:LaxBoundedSemaphore", "release _waiting", SLOW),
+    ],
+    # If one of these is missing, spare copies use up starts of Celery's rate_limit.
+    "token buckets": [
+        Row(CONSUMER, "_limit_move_to_pool _schedule_bucket_request", SPARES),
+        Row("kombu.utils.limits:TokenBucket", "_tokens capacity contents pop", SPARES),
     ],
     "spawn": [Row(POOL, "options"), Row("billiard.heap", "Arena")],
     "solo": [Row(REQUEST, "send_event")],

@@ -86,6 +86,7 @@ def _conditions(worker: Any) -> Iterator[str]:
     if not is_enabled(worker.app):
         return
     yield "locks"
+    yield "token buckets"
     yield pool_name(worker.pool_cls)
     with worker.app.connection_for_read() as connection:  # does not connect
         yield connection.transport.driver_type

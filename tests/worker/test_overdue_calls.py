@@ -7,24 +7,19 @@ from itertools import product
 import pytest
 from celery import states
 
-from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.locking.keys import first_call_key, key_digest, queued_key
-from support.apps.worker_app import open_gate
+from support.apps.worker_app import add, open_gate
 from support.asking import command
-from support.tasks.resent_tasks import TASKS, define
+from support.tasks.resent_tasks import TASKS, define, send_again
 from support.waiting import DEADLINE, wait_until
-from support.worker.tiers import IN_CI, row
+from support.worker.tiers import IN_CI, SLOW, row
 
 INCLUDE = ["support.tasks.resent_tasks"]
 AT_NIGHT = pytest.mark.nightly(part="releases")
 
 
-def send_again(task, task_id, *args, **options):
-    """Make the call once more, as if a minute had passed."""
-    key = task.lock(*args).key
-    for reservation in queued_key(key), first_call_key(key, key_digest(key)):
-        AppLocks.of(task.app).store.make_overdue(reservation, task_id)
-    assert task.apply_async(args, **options).id == task_id
+#: Workers look for copies early only if a call is old enough to have any, and these calls are new.
+AS_IF_OLD = {"patched": {"body.spare.MAY_BE_OVERDUE": -1}}
+IS_SPARE = "another of its messages has come first"
 
 
 @pytest.mark.parametrize("kind", ["redis", "quorum"])
@@ -40,14 +35,65 @@ def test_of_ten_messages_on_two_workers_one_runs_and_its_failure_stays(
         send_again(fleet.app.tasks[name], task_id, label, True, **route)
     assert fleet.queued() == 30
 
-    fleet.start(2)
+    fleet.start(2, **AS_IF_OLD)
     for label in calls.values():
         history.wait_for_starts(label)
     open_gate(*calls.values())
 
-    fleet.wait_for_log("another of its messages has come first", count=27)
+    fleet.wait_for_log(IS_SPARE, count=27)
     assert [fleet.final_state(task_id) for task_id in ids] == [states.FAILURE] * 3
     assert sorted(run.task_id for run in history.runs(*calls.values())) == sorted(ids)
+    for signal, task_id in product(["task_prerun", "task_postrun"], ids):
+        fleet.wait_for_log(f"{signal} of {task_id}")
+        assert fleet.logs().count(f"{signal} of {task_id}") == 1
+
+
+@pytest.mark.by_version
+@pytest.mark.parametrize(
+    ("pool", "age"),
+    [
+        row(IN_CI, "prefork", AS_IF_OLD),
+        row(SLOW, "prefork", {}),
+        *(row(SLOW, pool, AS_IF_OLD) for pool in ("threads", "solo", "gevent", "eventlet")),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "old" if value else "new",
+)
+def test_spare_messages_use_up_no_start_of_a_rate_limit(new_fleet, history, new_label, pool, age):
+    # Given a call that one worker has run with its only start of this hour
+    fleet = new_fleet(include=INCLUDE)
+    task = define(fleet.app).hourly
+    done, due, too_soon = new_label(), new_label(), new_label()
+    open_gate(done, due, too_soon)
+    other = f"{fleet.queue}-other"
+    (task_id,) = fleet.publish(task, done)
+    for _ in range(20):
+        send_again(task, task_id, done, queue=other)
+    fleet.start()
+    assert fleet.final_state(task_id) == states.SUCCESS
+
+    # When another worker finds its copies ahead of two new calls
+    (due_id,) = fleet.publish(task, due, queue=other)
+    fleet.publish(task, too_soon, queue=other)
+    plain_id = fleet.app.send_task(add.name, (1, 2), queue=other).id
+    fleet.start(pool=pool, concurrency=1, task_default_queue=other, **age)
+
+    # Then exactly one of those gets its start
+    assert fleet.final_state(due_id) == fleet.final_state(plain_id) == states.SUCCESS
+    assert fleet.logs().count(IS_SPARE) == 20
+    assert not history.runs(too_soon)
+
+
+def test_a_spare_message_that_is_a_step_does_not_hold_up_its_workflow(new_fleet, history, label):
+    fleet = new_fleet(include=INCLUDE, concurrency=1, has_workflow=True)
+    flow = define(fleet.app).flow
+    fleet.start(**AS_IF_OLD)
+    open_gate(label)
+
+    fleet.publish(flow, label)
+
+    fleet.wait_for_log(IS_SPARE)
+    wait_until(lambda: flow.holder(label) is None, "the workflow has ended")
+    assert len(history.runs(label)) == 1
 
 
 def test_the_message_that_runs_can_be_terminated_after_its_spare_has_ended(
@@ -59,7 +105,7 @@ def test_the_message_that_runs_can_be_terminated_after_its_spare_has_ended(
     send_again(task, task_id, label, queue=fleet.queue)
     fleet.start()
     history.wait_for_starts(label)
-    fleet.wait_for_log("another of its messages has come first")
+    fleet.wait_for_log(IS_SPARE)
 
     fleet.app.control.terminate(task_id)
 

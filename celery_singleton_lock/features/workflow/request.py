@@ -15,6 +15,7 @@ from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 
 from ...app.locks import AppLocks
 from ...callers.outcomes import fail_downstream
+from ...callers.results import SpareCopy
 from ...celery_glue.internals import request_context
 from ...locking.stores.base import FOR_DECK, Claim, Mark
 from ...locking.stores.terms import PLAIN
@@ -131,7 +132,8 @@ class StepRequest(SingletonRequest):
         error = raised_error(exc_info)
         is_from_child = bool(kwargs.get("return_ok"))
         is_of_body = is_from_child and not exc_info.internal and not isinstance(error, Reject)
-        if is_of_body or isinstance(error, (Ignore, Retry)):  # its process has ended the step
+        has_run_hooks = is_of_body or isinstance(error, (Ignore, Retry))
+        if has_run_hooks and not isinstance(error, SpareCopy):  # its process has ended the step
             return super().on_failure(exc_info, *args, **kwargs)
         with self._ending(is_killed=not is_from_child):
             return super().on_failure(exc_info, *args, **kwargs)

@@ -8,14 +8,11 @@
 -- ARGV  [place_number]  number of the place to leave, if that belongs to this task id
 -- Returns  1 freed, 0 the lock is neither kept nor to be kept for that task id
 --
--- USES  entry seats line followers guard pass_on keep resent
+-- USES  entry seats leave_place followers guard pass_on keep resent
 
 note_starter(resent_key(lock, own_task_id), "-")  -- nor may a message that was sent in its place
 if place_number then
-  local owner_token, place = owner_at(place_number)
-  if place and not place.runs and place.task_id == own_task_id then
-    leave_line(owner_token)
-  end
+  leave_place(place_number, own_task_id)
 end
 local of_lock = read_entry(lock)
 local seat = of_lock.state == "guard" and seats().seat_of_task(own_task_id)
