@@ -89,15 +89,6 @@ class ConflictHooks:
         return False
 
 
-def _holder_with_state(answer: Acquisition) -> Holder:
-    """The holder in an answer. If the lock is only set aside for it, its ``state`` says so."""
-    if not answer.is_kept:
-        return answer.holder
-    if answer.holder.fencing_token:  # it has had the lock, and is between two attempts or done
-        return replace(answer.holder, state="kept")
-    return replace(answer.holder, state="reserved")  # delay() has sent it, and it has not started
-
-
 def _has_left(holder: Holder, answer: Acquisition) -> bool:
     return answer.holder.task_id != holder.task_id
 
@@ -350,7 +341,7 @@ class ConflictHandler:
             task_name=run.task.name,
             task_id=run.id,
             lock_key=run.key,
-            holder=_holder_with_state(answer),
+            holder=answer.holder_with_state,
             is_holder_queued=self._is_kept_for_a_queued_run(answer),
             is_same_call=answer.is_same_call and not is_broadcast,
             is_newest=answer.is_newest,

@@ -120,6 +120,7 @@ def _lock_of_call(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> 
         lock = lock.with_headers(headers) if headers else lock
     except (KeyDerivationError, TypeError):
         return None  # no such call can be sent, so no worker runs one
+    lock._may_borrow = options.lends_kept_lock
     # On celery-aio-pool, the lock of a run belongs to none of the threads that it runs in.
     is_held = request_without_stack(task) and Run.of(task).named_key == lock.key
     return None if is_held else lock

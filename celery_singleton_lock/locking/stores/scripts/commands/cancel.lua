@@ -17,6 +17,10 @@ end
 local of_lock = read_entry(lock)
 local seat = of_lock.state == "guard" and seats().seat_of_task(own_task_id)
 local entry = seat and read_entry(seat) or of_lock
+if entry.state == "held" and entry.task_id == own_task_id
+  and redis.call("HGET", entry.key, "lender") == own_task_id then
+  redis.call("HSET", entry.key, "hold_ms", 0)  -- a direct call may have it: see lending.lua
+end
 if entry.state ~= "kept" or entry.task_id ~= own_task_id then
   local was_follower = followers().forget(of_lock.next, own_task_id)
   if of_lock.state == "guard" then
