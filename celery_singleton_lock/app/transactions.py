@@ -14,7 +14,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ..celery_glue.internals import is_of_test_case
+from ..celery_glue.internals import is_in_test_case, used_connections
+from ..errors import Holder
 
 #: The attribute of a connection that has what to call when its transaction ends.
 _PENDING = "singleton_pending"
@@ -34,6 +35,26 @@ def call_after_transactions(release: Callable[[], object]) -> None:
     getattr(connection, _PENDING).append(partial(call_after_transactions, release))
 
 
+def is_in_transaction() -> bool:
+    """Whether the current thread is in a Django transaction, on any database."""
+    return any(map(_is_in_transaction, _connections()))
+
+
+def deadlock_hint(holder: Holder) -> str:
+    """What to add to the error of a caller that has waited for this holder in vain, if anything.
+
+    The database cannot see such a deadlock, because one of the two locks is in Redis.
+    """
+    is_running = holder.state in (None, "held")
+    if not (is_running and is_in_transaction()):
+        return ""
+    return (
+        "The caller is in a Django transaction, so it may hold a row that the holder needs, and "
+        "then each has waited for the other. If so, make the call after the commit, with "
+        "transaction.on_commit(), or take the lock before the transaction writes"
+    )
+
+
 def _end(connection: Any, method: Callable[[], None]) -> None:
     try:
         method()
@@ -48,10 +69,10 @@ def _connections() -> list[Any]:
     db = sys.modules.get("django.db")
     if db is None or not sys.modules["django.conf"].settings.configured:
         return []
-    return list(db.connections.all(initialized_only=True))
+    return used_connections(db.connections)
 
 
 def _is_in_transaction(connection: Any) -> bool:
-    if not connection.atomic_blocks or connection.closed_in_transaction:
+    if not connection.in_atomic_block or connection.closed_in_transaction:
         return False
-    return not is_of_test_case(connection.atomic_blocks[0])
+    return not is_in_test_case(connection)

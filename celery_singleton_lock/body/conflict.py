@@ -22,6 +22,7 @@ from functools import partial
 from typing import NoReturn
 
 from ..app.overdue import warn_if_overdue
+from ..app.transactions import deadlock_hint
 from ..callers.outcomes import fail_downstream, prepare_answer, prepare_skip
 from ..callers.results import Answered, DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
@@ -533,7 +534,11 @@ class ConflictHandler:
         if RESERVED in run.headers:
             run.cancel_reservation()
         if isinstance(outcome, Fail):
-            held = LockHeldError(f"{message} ({outcome.reason})", conflict.holder)
+            message = f"{message} ({outcome.reason})"
+            has_waited_in_place = run.is_eager and not self._policy.drops_duplicates
+            if has_waited_in_place and (hint := deadlock_hint(conflict.holder)):
+                message += f". {hint}"
+            held = LockHeldError(message, conflict.holder)
             self._fail(held, may_retry=not isinstance(outcome, FailRepeat))
         if isinstance(outcome, AnswerRepeat):
             raise prepare_answer(

@@ -425,9 +425,19 @@ def is_in_test_runner() -> bool:
     return has_plugin or is_in_test or hasattr(django_state, "saved_data")
 
 
-def is_of_test_case(atomic: Any) -> bool:
-    """Whether Django's ``TestCase`` has opened this ``atomic()`` block, which never commits."""
-    return bool(getattr(atomic, "_from_testcase", False))
+def used_connections(handler: Any) -> list[Any]:
+    """The connections of ``django.db.connections`` that this thread has used.
+
+    ``all()`` would load the drivers of the others, and has ``initialized_only`` only since 4.1.
+    """
+    return [handler[alias] for alias in handler if hasattr(handler._connections, alias)]
+
+
+def is_in_test_case(connection: Any) -> bool:
+    """Whether Django's ``TestCase`` has begun a connection's transaction, which never commits."""
+    if not hasattr(connection, "atomic_blocks"):  # new in Django 4.1
+        return not sys.modules["django.db.transaction"].Atomic._ensure_durability
+    return any(getattr(atomic, "_from_testcase", False) for atomic in connection.atomic_blocks[:1])
 
 
 # --- kombu ---------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import dis
 import inspect
+import math
 import re
 from collections.abc import Iterator
 from importlib import import_module
@@ -37,12 +38,14 @@ class Row(NamedTuple):
         harm: Ends the warning's "…, so". If empty, the worker would crash, lose tasks or
             let locked tasks overlap, so it refuses to start.
         since: The first release of the owner's library that has them, if an older one is supported.
+        until: The first release that no longer has them, if we need them only before that.
     """
 
     owner: str
     names: str
     harm: str = ""
     since: tuple[int, ...] = ()
+    until: tuple[float, ...] = (math.inf,)
 
 
 TASK = "celery.app.task:Task"
@@ -67,7 +70,7 @@ PROTOCOL_1 = "a task of protocol 1 may fail or be lost if it has to wait"
 NO_BACKLOGS = "long lines of waiting tasks cannot be moved to backlogs"
 UNBOUND = "if several threads make the first calls of a task at once, they may send duplicates"
 UNCHECKED = "manage.py check does not check lock options"
-SPARES = "calls that are sent again may slow a task with rate_limit down"
+SPARES = "a call that is sent again may get task_prerun, or a start of its rate_limit, twice"
 BACKLOGS = [Row(CONSUMER, "controller"), Row("celery.worker.components:Pool", "max_concurrency")]
 
 #: The condition on which a process needs the names → their rows.
@@ -112,7 +115,6 @@ TABLE: dict[str, list[Row]] = {
     "locks": [
         Row(TASK, "before_start start_strategy Strategy"),
         Row(TASK, "after_return", LATE),
-        Row(TASK, "__trace__", "a call that is sent again may get task_prerun twice"),
         Row("celery.app.amqp:AMQP", "send_task_message"),
         Row("celery.app.base:Celery", "_finalize_mutex", UNBOUND),
         Row(REQUEST, "acknowledged time_start time_limits acknowledge reject"),
@@ -181,8 +183,9 @@ TABLE: dict[str, list[Row]] = {
         Row("celery.concurrency.asynpool:AsynPool", "outbound_buffer", SLOW),
         Row("kombu.asynchronous.semaphore:LaxBoundedSemaphore", "release _waiting", SLOW),
     ],
-    # If one of these is missing, spare copies use up starts of Celery's rate_limit.
-    "token buckets": [
+    # The app has a task whose calls can be sent again.
+    "spare copies": [
+        Row(TASK, "__trace__", SPARES),
         Row(CONSUMER, "_limit_move_to_pool _schedule_bucket_request", SPARES),
         Row("kombu.utils.limits:TokenBucket", "_tokens capacity contents pop", SPARES),
     ],
@@ -267,7 +270,9 @@ TABLE: dict[str, list[Row]] = {
         Row("celery.backends.asynchronous:AsyncBackendMixin", "remove_pending_result"),
         Row("celery.result:AsyncResult", "_cache _iter_meta on_ready"),
         Row("celery.platforms", "EX_UNAVAILABLE"),
-        Row("django.db.transaction:Atomic", "_from_testcase"),
+        Row("django.db.transaction:Atomic", "_from_testcase", since=(4, 1)),
+        Row("django.db.transaction:Atomic", "_ensure_durability", until=(4, 1)),
+        Row("django.utils.connection:BaseConnectionHandler", "_connections"),
         Row("django.test.utils", "_TestState"),
         Row("billiard.common", "TERM_SIGNAME"),
         Row("kombu.utils.encoding", "bytes_to_str"),
@@ -284,7 +289,7 @@ def missing(*conditions: str) -> list[Row]:
         for condition in conditions
         for row in TABLE.get(condition, ())
         for name in row.names.split()
-        if not _has(row.owner, name) and _release(row) >= row.since
+        if not _has(row.owner, name) and row.since <= _release(row) < row.until
     ]
 
 

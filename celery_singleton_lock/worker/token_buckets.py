@@ -38,7 +38,7 @@ class TokenBuckets:
         self._last: dict[str, weakref.ref[Any]] = {}
         #: The buckets for which a timer is set.
         self._timed: set[Any] = set()
-        if not missing("token buckets"):
+        if not missing("spare copies"):
             self._serve_as_celery = serve_buckets_with(consumer, self._serve)
 
     def _serve(self, bucket: Any) -> None:

@@ -17,6 +17,7 @@ from ..celery_glue.required_names import explain, missing
 from ..errors import ConfigurationError, SingletonError
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import is_enabled
+from ..options.names import DEDUPLICATING_SCOPES
 from ..text.loggers import get_logger
 from .pools import pool_name
 from .spawning import is_spawning, pass_state_to_children
@@ -86,13 +87,14 @@ def _conditions(worker: Any) -> Iterator[str]:
     if not is_enabled(worker.app):
         return
     yield "locks"
-    yield "token buckets"
     yield pool_name(worker.pool_cls)
     with worker.app.connection_for_read() as connection:  # does not connect
         yield connection.transport.driver_type
         if is_untested(connection):
             yield "other broker"
-    checked = (getattr(task, "_singleton_checked", None) for task in worker.app.tasks.values())
+    checked = [getattr(task, "_singleton_checked", None) for task in worker.app.tasks.values()]
+    if any(getattr(options, "lock_scope", None) in DEDUPLICATING_SCOPES for options in checked):
+        yield "spare copies"
     if any(getattr(options, "is_workflow", False) for options in checked):
         yield "workflow"
         if is_spawning(worker):

@@ -93,7 +93,7 @@ def mocked_google():
 @pytest.mark.parametrize(("when", "row", "name"), ROWS)
 def test_each_name_is_installed_and_the_check_names_it_once_it_is_deleted(request, when, row, name):
     library = import_module(row.owner.partition(".")[0])
-    if Version(library.__version__).release < row.since:
+    if not row.since <= Version(library.__version__).release < row.until:
         assert row._replace(names=name) not in missing(when)
         return
     if when == "sqs" and ".SQS" in row.owner:
@@ -226,6 +226,9 @@ def start(monkeypatch, caplog):
         (REQUEST, "send_event", {"pool": solo}, "refuses"),
         (TASK, "__trace__", {"scope": "workflow"}, "starts"),
         (TASK, "__trace__", {"scope": "workflow", "method": "spawn"}, "refuses"),  # as on macOS
+        (TASK, "__trace__", {"scope": "one_in_total"}, "warns"),
+        (CONSUMER, "_schedule_bucket_request", {}, "starts"),
+        (CONSUMER, "_schedule_bucket_request", {"scope": "one_in_total"}, "warns"),
         (REQUEST, "errbacks", {}, "starts"),
         (REQUEST, "errbacks", {"scope": "workflow"}, "refuses"),
         ("kombu.transport.base:Transport", "driver_type", {}, "refuses"),

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import math
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from unittest import mock
 
 import django
@@ -15,8 +17,12 @@ from django.db import DatabaseError, connections, transaction
 from django.db.utils import ConnectionHandler
 from django.test import TestCase
 
-from celery_singleton_lock import SingletonTask, lock
+from celery_singleton_lock import LockHeldError, SingletonTask, lock, locks
+from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.testing import held
 from support import django_settings
+
+pytestmark = pytest.mark.by_version  # of Django
 
 
 @pytest.fixture(autouse=True)
@@ -125,15 +131,15 @@ def test_it_is_held_until_the_last_database_has_committed(app):
 
 
 def test_a_loop_keeps_all_its_locks(app):
-    locks = [lock(app, "stock", sku) for sku in range(200)]
+    stock = [lock(app, "stock", sku) for sku in range(200)]
 
     with transaction.atomic():
-        for each in locks:
+        for each in stock:
             with each:
                 pass
-        assert all(each.holder() for each in locks)
+        assert all(each.holder() for each in stock)
 
-    assert not any(each.holder() for each in locks)
+    assert not any(each.holder() for each in stock)
 
 
 @pytest.mark.parametrize(
@@ -189,11 +195,146 @@ def test_without_autocommit_it_is_held_until_the_program_commits(app):
 
 
 def test_the_transaction_of_a_test_case_keeps_no_lock(app):
+    class Case(TestCase): ...
+
     task = new_task(app)
-    atomics = TestCase._enter_atomics()
+    Case.setUpClass()
+    try:
+        with transaction.atomic():
+            in_block(task)
+        assert task.holder("anvil") is None
+    finally:
+        Case.tearDownClass()
+        Case.doClassCleanups()
+
+
+def test_a_database_that_is_not_used_needs_no_driver(app):
+    connections.settings["other"]["ENGINE"] = "no.such.driver"
+    try:
+        with transaction.atomic():
+            in_block(new_task(app))
+    finally:
+        del connections.settings["other"]
+
+
+# --- the lock is acquired again, after its block ---
+
+
+def by_acquire(task):
+    return task.lock("anvil").acquire().release
+
+
+def by_acquire_async(task):
+    lease = asyncio.run(task.lock("anvil").acquire_async())
+    return lambda: asyncio.run(lease.release_async())
+
+
+def by_open_block(task):
+    stack = ExitStack()
+    stack.enter_context(task.lock("anvil"))
+    return stack.close
+
+
+for_each_way = pytest.mark.parametrize("acquire", [by_acquire, by_acquire_async, by_open_block])
+
+
+@for_each_way
+@pytest.mark.parametrize("ending", ["commit", "error"])
+@pytest.mark.parametrize("use", USES)
+def test_what_is_acquired_afterwards_outlasts_the_transaction(app, use, ending, acquire):
+    task = new_task(app)
+
+    with suppress(DatabaseError), transaction.atomic():
+        USES[use](task)
+        release = acquire(task)
+        USES[use](task)
+        ENDINGS[ending]()
+
+    USES[use](task)
+    with ThreadPoolExecutor(1) as other_buyer:
+        assert other_buyer.submit(task.lock("anvil").acquire).result() is None
+    release()
+    assert task.holder("anvil") is None
+
+
+@for_each_way
+def test_its_release_does_not_end_what_the_transaction_keeps(app, acquire):
+    task = new_task(app)
 
     with transaction.atomic():
-        in_block(task)
+        task("anvil")
+        release = acquire(task)
+        release()
+        release()
+        assert task.holder("anvil")
 
     assert task.holder("anvil") is None
-    TestCase._rollback_atomics(atomics)
+
+
+def test_a_later_transaction_keeps_it_too(app):
+    task = new_task(app)
+    with transaction.atomic():
+        task("anvil")
+        release = by_acquire(task)
+
+    with transaction.atomic():
+        task("anvil")
+        assert release() is False
+        assert task.holder("anvil")
+
+    assert task.holder("anvil") is None
+
+
+def test_if_its_lease_is_dropped_the_lock_is_not_renewed_for_ever(app):
+    task = new_task(app)
+    with transaction.atomic():
+        task("anvil")
+        lease = task.lock("anvil").acquire()
+    hold = AppLocks.of(app).enclosing_hold([task.lock("anvil").key], 1)
+    gc.disable()
+
+    del lease
+
+    gc.enable()
+    assert hold.is_abandoned()
+
+
+# --- a deadlock that the database cannot see ---
+
+
+WAITS = {
+    "a block": in_block,
+    "a direct call": lambda task: task("anvil"),
+    "an eager call": lambda task: task.apply(("anvil",)).get(),
+}
+
+
+@pytest.mark.parametrize("how", WAITS)
+@pytest.mark.parametrize("database", ["default", "other", None])
+def test_a_timeout_in_a_transaction_names_rows_and_on_commit(app, how, database):
+    task = new_task(app, on_conflict="wait")
+    around = transaction.atomic(database) if database else ExitStack()
+
+    with held(task.lock("anvil")), pytest.raises(LockHeldError) as error, around:
+        WAITS[how](task)
+
+    hints = "may hold a row that the holder needs", "transaction.on_commit"
+    assert [hint in str(error.value) for hint in hints] == [bool(database)] * 2
+
+
+def test_but_not_if_nothing_is_running_or_the_caller_has_not_waited(app):
+    task = new_task(app, on_conflict="fail")
+    errors = []
+
+    with transaction.atomic():
+        with held(task.lock("anvil")):
+            errors.append(task.apply(("anvil",)).result)
+        with held(lock(app, "stock")), pytest.raises(LockHeldError) as error:
+            lock(app, "stock", wait_timeout=0).__enter__()
+        errors.append(error.value)
+        locks(app).pause(task.lock("anvil").key, seconds=60)
+        with pytest.raises(LockHeldError) as error:
+            task("anvil")
+        errors.append(error.value)
+
+    assert [(type(each), "row" in str(each)) for each in errors] == [(LockHeldError, False)] * 3
