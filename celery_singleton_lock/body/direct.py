@@ -21,6 +21,7 @@ from ..celery_glue.internals import (
     calling_request,
     is_called_as_errback,
     is_in_test_runner,
+    outermost_task,
     without_autoretry,
 )
 from ..celery_glue.state import StateKey
@@ -99,16 +100,19 @@ def _lock_of_call(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> 
         return None
     caller = calling_request()
     is_on_worker = caller and not caller.is_eager
-    if not is_on_worker and is_in_test_runner():
-        url = own_setting(task.app, "singleton_store_url")
-        if tidied(url or "", "The setting singleton_store_url") != "memory://":
-            return None  # a unit test must not need a Redis, or change one
-    elif options.lock_idempotency_key and not _calls_itself(task):
+    is_in_test = not is_on_worker and is_in_test_runner()
+    # A test may call the task, but what another task does there, it will do on a worker too.
+    is_under_test = is_in_test and not caller and outermost_task() in (None, task)
+    if options.lock_idempotency_key and not (is_under_test or _calls_itself(task)):
         raise ConfigurationError(
             f"Task {task.name} has a lock_idempotency_key, which a direct call, map, starmap and "
             "chunks would ignore, so a repeat would do the work again. Use delay() or a group, or "
             "apply() to run it in this process. To run it without a lock, call run()"
         )
+    if is_in_test:
+        url = own_setting(task.app, "singleton_store_url")
+        if tidied(url or "", "The setting singleton_store_url") != "memory://":
+            return None  # a unit test must not need a Redis, or change one
     headers = options.header_values(caller and caller.headers)
     if options.lacks_headers(headers):
         return None

@@ -351,6 +351,11 @@ def calling_request() -> Any:
     return None
 
 
+def outermost_task() -> Any:
+    """The first of the tasks that this code is in, even one that was called as a function."""
+    return next(iter(_task_stack.stack), None)
+
+
 def without_autoretry(task: Any) -> Any:
     """The task's function. Celery's wrapper for ``autoretry_for`` hides whether that is async."""
     return getattr(task, "_orig_run", task.run)

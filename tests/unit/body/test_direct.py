@@ -431,13 +431,47 @@ def test_a_task_with_an_idempotency_key_may_call_itself(app):
 
 # --- in users' tests ---
 
+BY_A_TASK = "map", "starmap", "chunks"
+for_each_store = pytest.mark.parametrize("url", ["redis://localhost:6379/0", None, "memory://"])
 
-@pytest.mark.parametrize("options", [{}, {"lock_idempotency_key": "account"}], ids=str)
-@pytest.mark.parametrize("how", CALLS)
-@pytest.mark.parametrize("url", ["redis://localhost:6379/0", None, "memory://"])
+
+@pytest.mark.parametrize(
+    ("how", "options"),
+    [
+        *((how, {}) for how in CALLS),
+        *((how, {"lock_idempotency_key": "account"}) for how in CALLS if how not in BY_A_TASK),
+    ],
+    ids=str,
+)
+@for_each_store
 def test_in_a_unit_test_it_uses_no_store_but_memory(app, monkeypatch, options, how, url):
     monkeypatch.undo()  # and a unit test of ours fails if it connects
     app.conf.singleton_store_url = url
     task = new_task(app, **options)
 
     assert bool(CALLS[how](task)) == (url == "memory://")
+
+
+@pytest.mark.by_version
+@pytest.mark.parametrize("how", ["eagerly", "as a function", *BY_A_TASK])
+@for_each_store
+def test_a_unit_test_fails_if_a_task_calls_one_with_a_key(app, monkeypatch, how, url):
+    def check_out(self):
+        return charge(7)
+
+    monkeypatch.undo()
+    app.conf.singleton_store_url = url
+    charge = new_task(app, lock_idempotency_key="account")
+    checkout = new_task(app, check_out, name="checkout", base=Task)
+    ways = {"eagerly": lambda _: checkout.apply().get(), "as a function": lambda _: checkout()}
+
+    with pytest.raises(ConfigurationError, match="sync has a lock_idempotency_key"):
+        (CALLS | ways)[how](charge)
+
+
+@for_each_store
+def test_the_task_under_test_may_call_itself(app, monkeypatch, url):
+    monkeypatch.undo()
+    app.conf.singleton_store_url = url
+
+    assert len(new_task(app, count_down, lock_idempotency_key="account")(7)) == 4
