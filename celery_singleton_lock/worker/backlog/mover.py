@@ -236,18 +236,7 @@ class Mover:
         if queue in self._warned:
             return
         self._warned.add(queue)
-        reason = "backlogs are not supported on this broker or this kind of queue"
-        remedy = "Route the task to its own queue"
-        setting = setting_name(self._consumer.app, "singleton_max_backlogs")
-        refused_until = max(self._not_before["backlog"], self._none_new_before)
-        if self._refusal and time.monotonic() < refused_until:
-            reason = f"the broker refused it ({self._refusal})"
-            if "queue limit" in self._refusal:
-                remedy = f"Lower {setting}, because a new worker needs a queue too"
-        elif self.has_backlogs and self.broker.allows_backlogs(queue):
-            reason = "no more backlogs are allowed"
-            if not self.broker.is_sorted and len(self._listed) >= self.broker.most_backlogs / 2:
-                remedy += f", or raise {setting} from {self.broker.most_backlogs}"
+        reason, remedy = self._why_no_backlog(queue)
         logger.warning(
             "Could not create a backlog for waiting calls in queue %s, because %s. Calls that do "
             "not fit in this worker will be requeued repeatedly, which delays other tasks. %s",
@@ -255,6 +244,31 @@ class Mover:
             reason,
             remedy,
         )
+
+    def _why_no_backlog(self, queue: str) -> tuple[str, str]:
+        """The reason, and what the user can do about it."""
+        app = self._consumer.app
+        reroute = "Route the task to its own queue"
+        setting = setting_name(app, "singleton_max_backlogs")
+        refused_until = max(self._not_before["backlog"], self._none_new_before)
+        if self._refusal and time.monotonic() < refused_until:
+            lower = f"Lower {setting}, because a new worker needs a queue too"
+            remedy = lower if "queue limit" in self._refusal else reroute
+            return f"the broker refused it ({self._refusal})", remedy
+        if not (self.broker.has_backlogs and self.broker.allows_backlogs(queue)):
+            return "backlogs are not supported on this broker or this kind of queue", reroute
+        if not self.has_backlogs:
+            reason = 'a worker uses backlogs only if a task of its app has on_conflict="wait"'
+            return reason, "Set that on the task whose calls are waiting"
+        if not self._consumer.task_consumer.consuming_from(queue):
+            return "this worker no longer consumes that queue", "Start a worker that does"
+        if len(self.backlogs) >= self._most_fetched / 2:
+            if app.conf.get("worker_eta_task_limit"):
+                reroute += ", or raise worker_eta_task_limit"
+            return f"a worker cannot fetch from more than {len(self.backlogs)} backlogs", reroute
+        if not self.broker.is_sorted and len(self._listed) >= self.broker.most_backlogs / 2:
+            reroute += f", or raise {setting} from {self.broker.most_backlogs}"
+        return "no more backlogs are allowed", reroute
 
     def move_with_next(self, call: Call, as_call: Callable[[Any], Call | None]) -> None:
         """Move a call that has just come to its backlog, and those behind it: see ``sweep``."""
