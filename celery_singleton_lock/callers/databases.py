@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from ..celery_glue.internals import used_connections
 from ..text.loggers import get_logger
 
 logger = get_logger(__name__)
@@ -21,7 +22,7 @@ def reopen_dropped_connections() -> None:
     if django_db is None:
         return
     try:
-        for connection in django_db.connections.all(initialized_only=True):
+        for connection in used_connections(django_db.connections):
             if connection.connection is not None:
                 _close_if_dropped(connection)
     except Exception as error:  # noqa: BLE001 -- Django is not configured, or closing has failed
