@@ -133,17 +133,12 @@ def serve_buckets_with(consumer: Any, serve: Callable[[Any], None]) -> Callable[
     A request itself learns that it has had a start only when the pool has a slot.
     """
     consumer._schedule_bucket_request = serve
-    return partial(type(consumer)._schedule_bucket_request, consumer)
+    return lambda bucket: type(consumer)._schedule_bucket_request(consumer, bucket)
 
 
 def start_from_bucket(consumer: Any, request: Any) -> None:
     """Send a request to the pool that has got a start of its ``rate_limit``, as Celery does."""
     consumer._limit_move_to_pool(request)
-
-
-def fill_bucket(bucket: Any) -> None:
-    """Have the token bucket of a ``rate_limit`` allow a start now. Nothing public adds a token."""
-    bucket._tokens = bucket.capacity
 
 
 def half_read_reports(hub: Any) -> list[Iterator[None]]:

@@ -187,7 +187,7 @@ TABLE: dict[str, list[Row]] = {
     "spare copies": [
         Row(TASK, "__trace__", SPARES),
         Row(CONSUMER, "_limit_move_to_pool _schedule_bucket_request", SPARES),
-        Row("kombu.utils.limits:TokenBucket", "_tokens capacity contents pop", SPARES),
+        Row("kombu.utils.limits:TokenBucket", "timestamp capacity fill_rate contents pop", SPARES),
     ],
     "spawn": [Row(POOL, "options"), Row("billiard.heap", "Arena")],
     "solo": [Row(REQUEST, "send_event")],

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ..celery_glue.internals import fill_bucket, serve_buckets_with, start_from_bucket
+from ..celery_glue.internals import serve_buckets_with, start_from_bucket
 from ..celery_glue.required_names import missing
 from ..options.names import DEDUPLICATING_SCOPES
 
@@ -84,7 +84,8 @@ class TokenBuckets:
         # If another message has had a start since, the next one would follow that too soon. This
         # one has then waited for a slot, so the pool was the limit, and not the rate.
         if bucket and self._last[request.name]() is request:
-            fill_bucket(bucket)
+            # Not by adding a token. An older kombu lets a full bucket save up time for another one.
+            bucket.timestamp -= bucket.capacity / bucket.fill_rate
             # Not from here: without a loop, this may be in the only slot, and the pool would block.
             self._consumer.timer.call_after(0, self._serve, (bucket,))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -28,7 +29,7 @@ TASKS = {
     "join": (NO_WAIT, UNIQUE | {"on_conflict": "join"}),
     "setting": (BY_SETTING, {"lock_name": None}),
     "setting and rerun": (BY_SETTING, {"lock_name": None, "on_conflict": "rerun"}),
-    "setting and seat": (BY_SETTING, {"lock_name": None, "lock_limit": lambda *_, **__: 1}),
+    "setting and rate": (BY_SETTING, {"lock_name": None, "lock_rate": "9/h", "lock_limit": 1}),
 }
 CALLS = {
     "a function": lambda task: task("mug", 10),
@@ -152,9 +153,57 @@ def test_it_gets_the_lock_when_the_attempt_that_it_waits_for_has_failed(box_offi
     doze.assert_not_called()
 
 
-@pytest.mark.parametrize("name", ["wait", "setting and seat"])
-def test_it_is_free_afterwards_if_the_retry_was_revoked_meanwhile(box_office, name):
-    office, _, message = awaiting_retry(box_office, *TASKS[name])
+def test_a_loop_of_them_does_not_keep_out_a_retry_that_has_come(box_office):
+    office, first, message = awaiting_retry(box_office, *TASKS["wait"])
+    office.script = [lambda task: office.run_in_other_slot(message)]
+    office.buy("mug", 15)
+
+    assert_waits(lambda: office.buy("mug", 16), first)
+    office.run_all()
+    assert office.buy("mug", 16) == 16
+
+
+def test_it_shows_as_a_manual_lock_and_the_retry_as_before(box_office, let_time_pass):
+    office, _, _ = awaiting_retry(box_office, *TASKS["wait"])
+    let_time_pass(1)
+    before = office.buy.holder("mug", 10)
+    office.script = [lambda task: task.holder("mug", 10)]
+
+    meanwhile = office.buy("mug", 15)
+
+    assert (meanwhile.task_id, meanwhile.state) == ("", "held")
+    assert meanwhile.since > before.since
+    assert office.buy.holder("mug", 10) == replace(before, fencing_token=meanwhile.fencing_token)
+
+
+def test_one_that_the_rate_refuses_does_not_shorten_the_hold(box_office):
+    options = {"lock_name": None, "lock_rate": "1/m", "lock_limit": 1}
+    office, _, _ = awaiting_retry(box_office, BY_SETTING, options)
+
+    with pytest.raises(LockHeldError, match="rate"):
+        office.buy("mug", 15)
+
+    assert office.buy.holder("mug", 10).ttl_left > 180
+
+
+@pytest.mark.parametrize("name", ["unique", "wait"])
+def test_a_call_is_not_dropped_for_a_retry_that_was_revoked_meanwhile(box_office, name):
+    office, _, message = awaiting_retry(box_office, {}, TASKS[name][1] | {"ignore_result": True})
+
+    def revoke_and_call(task):
+        office.hands.request(message).give_up()
+        with ThreadPoolExecutor(1) as caller:
+            assert not caller.submit(task.delay, "mug", 10).result().is_duplicate
+
+    office.script = [revoke_and_call]
+    office.buy("mug", 10)
+    office.run_all()
+
+    assert len(office.ran) == 3
+
+
+def test_it_is_free_afterwards_if_the_retry_was_revoked_meanwhile(box_office):
+    office, _, message = awaiting_retry(box_office, *TASKS["wait"])
     office.script = [lambda task: office.hands.request(message).give_up()]
 
     office.buy("mug", 15)
@@ -192,10 +241,17 @@ def assert_waits(call, first):
 
 
 @pytest.mark.parametrize(
-    "chosen", [{"lock_on_retry": "hold"}, {"lock_name": "prices"}, {"lock_name": "buy"}], ids=str
+    "chosen",
+    [
+        {"lock_on_retry": "hold"},
+        {"lock_name": "prices"},
+        {"lock_name": "buy"},
+        {"lock_scope": None, "lock_limit": lambda event, order: 1},
+    ],
+    ids=["lock_on_retry", "lock_name", "its own name", "lock_limit"],
 )
 def test_it_waits_if_the_task_has_chosen_that_and_its_error_says_why(box_office, chosen):
-    office, first, _ = awaiting_retry(box_office, NO_WAIT, UNIQUE | chosen)
+    office, first, _ = awaiting_retry(box_office, BY_SETTING, UNIQUE | chosen)
 
     assert_waits(lambda: office.buy("mug", 15), first)
 

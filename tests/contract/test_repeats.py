@@ -79,12 +79,13 @@ def test_a_late_repeat_gets_the_first_id_in_one_round_trip_whoever_has_the_lock(
 
 
 def test_a_new_order_reads_no_result_and_takes_three_round_trips(office):
-    with office.counting() as asked:
-        with patch.object(office.app.backend, "get_task_meta") as read:
-            office.buy.delay(*ORDER)
+    with office.counting() as by_caller, patch.object(office.app.backend, "get_task_meta") as read:
+        office.buy.delay(*ORDER)
+    office.set_clock(office.buy.holder(*ORDER).since)
+    with office.counting() as by_worker:
         office.run()
 
-    assert asked == ["reserve", "acquire", "record_and_release"]
+    assert by_caller + by_worker == ["reserve", "acquire", "record_and_release"]
     assert not read.called
 
 

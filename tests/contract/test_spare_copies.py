@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from itertools import permutations
 from unittest.mock import patch
 
@@ -10,7 +9,6 @@ import pytest
 from celery.signals import task_postrun, task_prerun
 
 from celery_singleton_lock import StoreError
-from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.testing import held
 
 pytestmark = [
@@ -65,9 +63,7 @@ def send(let_time_pass):
 
 
 def set_clock(office, after):
-    """Have the worker take the store's clock to show so many seconds after the reservation."""
-    reserved_at = office.buy.holder(*CALL).since
-    AppLocks.of(office.app).shared.status.clock_ahead = reserved_at + after - time.time()
+    office.set_clock(office.buy.holder(*CALL).since + after)
 
 
 def fail(task):

@@ -258,7 +258,7 @@ class Mover:
         if not (self.broker.has_backlogs and self.broker.allows_backlogs(queue)):
             return "backlogs are not supported on this broker or this kind of queue", reroute
         if not self.has_backlogs:
-            reason = 'a worker uses backlogs only if a task of its app has on_conflict="wait"'
+            reason = 'no task of this app has on_conflict="wait", so its workers use no backlogs'
             return reason, "Set that on the task whose calls are waiting"
         if not self._consumer.task_consumer.consuming_from(queue):
             return "this worker no longer consumes that queue", "Start a worker that does"

@@ -58,7 +58,7 @@ def test_only_calls_that_the_broker_has_not_taken_are_received_again(monkeypatch
         ({"has_backlogs": False}, "not supported on this broker", "its own queue"),
         ({"has_backlogs": False, "fetched": 0}, "not supported on this broker", "its own queue"),
         ({"allows": False, "fetched": 0}, "this kind of queue", "its own queue"),
-        ({"fetched": 0}, 'only if a task of its app has on_conflict="wait"', "Set that"),
+        ({"fetched": 0}, 'no task of this app has on_conflict="wait"', "Set that"),
         ({"consumes": False}, "no longer consumes that queue", "Start a worker"),
         ({"fetched": 4}, "more than 2 backlogs", "raise worker_eta_task_limit"),
         ({"most": 2}, "no more backlogs are allowed", "raise singleton_max_backlogs from 2"),

@@ -92,6 +92,18 @@ def test_no_two_starts_come_too_close_if_copies_wait_for_a_slot(new_worker, copi
     assert min(later - earlier for earlier, later in pairwise(worker.starts)) >= 1
 
 
+def test_a_start_that_is_given_back_is_not_saved_up_in_a_lull(new_worker):
+    worker = new_worker()
+    worker.receive(calls(1, copies=1))
+    worker.run()
+
+    worker.now = 60.0
+    worker.receive(calls(3, copies=0))
+    worker.run()
+
+    assert worker.starts == [0, 60, 61, 62]
+
+
 @pytest.mark.parametrize(
     ("scope", "timers"), [("one_in_total", 1), ("one_running", 19), (None, 19)]
 )

@@ -69,6 +69,7 @@ local function age_entry(key)
   local entry = values[key]
   entry.since_us = earlier(entry.since_us)
   entry.due_us = entry.due_us and earlier(entry.due_us)
+  entry.lender = entry.lender and earlier_in_json(entry.lender)
   entry.earlier = entry.earlier and earlier_in_json(entry.earlier)
   if not is_running[string.match(entry.owner_token, "^(.-)%+?$")] then
     age(key)

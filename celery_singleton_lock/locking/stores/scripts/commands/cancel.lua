@@ -8,7 +8,7 @@
 -- ARGV  [place_number]  number of the place to leave, if that belongs to this task id
 -- Returns  1 freed, 0 the lock is neither kept nor to be kept for that task id
 --
--- USES  entry seats leave_place followers guard pass_on keep resent
+-- USES  entry seats leave_place followers guard pass_on keep resent lending
 
 note_starter(resent_key(lock, own_task_id), "-")  -- nor may a message that was sent in its place
 if place_number then
@@ -17,9 +17,9 @@ end
 local of_lock = read_entry(lock)
 local seat = of_lock.state == "guard" and seats().seat_of_task(own_task_id)
 local entry = seat and read_entry(seat) or of_lock
-if entry.state == "held" and entry.task_id == own_task_id
-  and redis.call("HGET", entry.key, "lender") == own_task_id then
-  redis.call("HSET", entry.key, "hold_ms", 0)  -- a direct call may have it: see lending.lua
+local lender = lending().lender_of(of_lock)
+if lender and lender.task_id == own_task_id then
+  redis.call("HSET", lock, "hold_ms", 0)  -- so the direct call that has borrowed the lock frees it
 end
 if entry.state ~= "kept" or entry.task_id ~= own_task_id then
   local was_follower = followers().forget(of_lock.next, own_task_id)

@@ -7,14 +7,14 @@
 -- ARGV  [may_lend]  1 if a direct call of its task may have it meanwhile: see lending.lua
 -- Returns  1 promised, 0 not ours any more (expired, or another run holds it)
 --
--- USES  limit seats
+-- USES  limit seats lending
 
 local key = token_limit(own_token) > 0 and seats().entry_key(own_token) or lock
 if redis.call("HGET", key, "owner_token") ~= own_token then
   return 0
 end
 redis.call("HSET", key, "hold_ms", hold_ms, "others", 1)
-if may_lend then
-  redis.call("HSET", key, "lender", redis.call("HGET", key, "task_id"))
+if may_lend and key == lock then
+  lending().offer()
 end
 return 1
