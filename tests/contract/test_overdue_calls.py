@@ -26,6 +26,7 @@ OTHER = "gig", "Cy's"
 ALONE = {"lock_args": None, "on_conflict": None}
 TASKS = {
     "unique": ALONE | {"lock_scope": "one_in_total"},
+    "rate_limit": ALONE | {"lock_scope": "one_in_total", "rate_limit": "60/m"},
     "own name": ALONE | {"lock_scope": "one_in_total", "lock_name": "buy"},
     "skip": {"lock_scope": "one_in_total", "on_conflict": "skip"},
     "wait": {"lock_scope": "one_in_total"},
