@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
 from celery_singleton_lock import LockHeldError, lock
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
+from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from support.waiting import DEADLINE, wait_until
 
 pytestmark = [
@@ -266,16 +267,17 @@ def test_no_other_task_and_no_manual_lock_borrows_it(box_office):
 
 
 def test_it_does_not_borrow_from_another_task_that_has_named_its_lock(box_office):
-    office, _, message = awaiting_retry(box_office, {}, UNIQUE)
-    other = office.define("other", **UNIQUE | {"lock_name": "buy"})
-    second = other.delay("mug", 20)
-    office.run()  # it waits in line, so the hash of the lock is never deleted
-    office.run(message)
-    office.script = [retry]
-    office.run()
-    office.app.conf.update(NO_WAIT)
+    office, _, message = awaiting_retry(box_office, *TASKS["wait"])
+    key = office.buy.lock("mug", 10).key
+    other = LockRequest(key, "its token", 30, Claimant("other", "worker", 1), place=Place())
+    office.store.acquire(other)
+    office.run(message)  # which hands the lock over, with all the fields of its hash
 
-    assert_waits(lambda: office.buy("mug", 15), second)
+    assert office.store.acquire(other).is_acquired
+    office.store.hold(key, other.owner_token, 180)
+    office.store.release(key, other.owner_token)
+
+    assert_waits(lambda: office.buy("mug", 15), SimpleNamespace(id="other"))
 
 
 def test_a_minimum_hold_is_not_called_a_retry(box_office):

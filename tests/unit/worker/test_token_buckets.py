@@ -85,7 +85,8 @@ def test_calls_start_at_their_rate_however_many_copies_they_have(new_worker, cop
 def test_no_two_starts_come_too_close_if_copies_wait_for_a_slot(new_worker, copies, spare_takes):
     worker = new_worker(spare_takes)
 
-    worker.receive(calls(10, copies))
+    for _ in range(5):
+        worker.receive(calls(1, copies) + calls(1, copies=0))
     worker.run()
 
     assert len(worker.starts) == 10
