@@ -269,12 +269,15 @@ QUEUED_CALL = QueuedCall(
     "singleton:{7}:queued:1:report:42",
     arrival_us=1,
     window=WINDOW,
+    uncounted=1,
 )
 PARKED_RUN = ParkedRun(1, "a", "task")
 #: Script → a question for which the store has to give it all that its header names.
 ASKED = {
     redis_store.lease.ACQUIRE: lambda store: store.acquire(
-        LockRequest(KEY, "a", 60.0, ME, PLACE, RESERVED, UPDATE, MARK, "m", 1.0, WINDOW)
+        LockRequest(
+            KEY, "a", 60.0, ME, PLACE, RESERVED, UPDATE, MARK, "m", 1.0, WINDOW, False, True
+        )
     ),
     redis_store.buckets.OPEN_BUCKET: lambda store: store.open_buckets([KEY]),
     redis_store.lease.RENEW: lambda store: store.renew(KEY, "a", 60.0),
@@ -283,9 +286,10 @@ ASKED = {
     redis_store.lease.RELEASE: lambda store: store.record_and_release(
         Success(Window(KEY, 1, 1, False, 60.0), HOLDER, retry_key=KEY), KEY, "a", MARK
     ),
-    redis_store.line.DECLINE: lambda store: store.decline(KEY, "a"),
+    redis_store.line.DECLINE: lambda store: store.decline(KEY, "a", "task", PLACE),
     redis_store.lease.HOLD: lambda store: store.hold(KEY, "a", 60.0),
     redis_store.lease.RESERVE: lambda store: store.reserve(KEY, ME, QUEUED_CALL),
+    redis_store.lease.IS_SPARE: lambda store: store.is_spare(RESERVED, "a", PLACE),
     redis_store.lease.MAKE_OVERDUE: lambda store: store.make_overdue(KEY, "a"),
     redis_store.lease.RECORD_SUCCESS: lambda store: store.record_success(WINDOW, HOLDER),
     redis_store.lease.FIND_SUCCESS: lambda store: store.find_success(WINDOW),
