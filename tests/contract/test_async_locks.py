@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
 import anyio
+import django
 import pytest
 from celery import Celery
 
@@ -468,6 +469,7 @@ def test_a_wrong_timeout_is_refused(app, value):
         lock(app, "inventory", wait_timeout=value)
 
 
+@pytest.mark.skipif(django.VERSION < (5,), reason="Django cancels a view from 5.0 on")
 def test_200_requests_to_an_async_view_of_which_half_are_cancelled(app, redis_servers):
     app.conf.singleton_store_url = url = patient(redis_servers.url.rstrip("?"))
     inventory = lock(app, "inventory")
