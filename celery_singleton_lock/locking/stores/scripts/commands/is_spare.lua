@@ -19,7 +19,7 @@ local copies = resent_key(lock, own_task_id)
 if has_copy_started(copies, own_attempt, own_copy) then
   return 1
 end
-local attempt, starter = unpack(redis.call("HMGET", copies, "attempt", "starter"))
+local attempt, starter = read_copies(copies)
 if attempt ~= own_attempt or starter ~= "" then
   return 0  -- it has no copies, or is the one that has started
 end
