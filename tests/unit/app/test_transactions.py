@@ -291,12 +291,14 @@ def test_if_its_lease_is_dropped_the_lock_is_not_renewed_for_ever(app):
         task("anvil")
         lease = task.lock("anvil").acquire()
     hold = AppLocks.of(app).enclosing_hold([task.lock("anvil").key], 1)
-    gc.disable()
+    assert not hold.is_abandoned()
 
-    del lease
-
-    gc.enable()
-    assert hold.is_abandoned()
+    gc.disable()  # a collection would hide a reference cycle
+    try:
+        del lease
+        assert hold.is_abandoned()
+    finally:
+        gc.enable()
 
 
 # --- a deadlock that the database cannot see ---
