@@ -291,9 +291,10 @@ def test_if_its_lease_is_dropped_the_lock_is_not_renewed_for_ever(app):
         task("anvil")
         lease = task.lock("anvil").acquire()
     hold = AppLocks.of(app).enclosing_hold([task.lock("anvil").key], 1)
+    gc.collect()  # on Python 3.10, looking for an unused connection leaves frames in a cycle
     assert not hold.is_abandoned()
 
-    gc.disable()  # a collection would hide a reference cycle
+    gc.disable()  # from here on, a collection would hide a reference cycle
     try:
         del lease
         assert hold.is_abandoned()
